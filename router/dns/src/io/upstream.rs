@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use super::serve::{read, write};
 use crate::Transport;
-use crate::answer::{is_answer, is_truncated, truncate};
+use crate::answer::{is_answer, is_conclusive, is_truncated, truncate};
 use crate::lookup::{Lookup, Silent, Step};
 
 const CONFIGURATION: &str = "/etc/resolv.conf";
@@ -137,8 +137,9 @@ async fn exchange(resolver: SocketAddr, query: &[u8], transport: Transport) -> i
         return Ok(response);
     }
     match timeout(REFILL_TIMEOUT, query_tcp(resolver, query)).await {
-        Ok(Ok(whole)) => Ok(truncate(&whole, query).unwrap_or(response)),
-        Ok(Err(_)) | Err(_) => Ok(response),
+        Ok(Ok(whole)) if is_conclusive(&whole) => Ok(truncate(&whole, query).unwrap_or(response)),
+        // The resolver may refuse TCP, and a truncated response is better than an error.
+        Ok(_) | Err(_) => Ok(response),
     }
 }
 

@@ -67,3 +67,19 @@ async fn an_empty_truncated_response_is_refilled_over_tcp() {
         message(TRUNCATED, 30)
     );
 }
+
+#[tokio::test]
+async fn a_refusal_over_tcp_does_not_replace_a_truncated_response() {
+    let tcp = TcpListener::bind("127.0.53.2:0").await.unwrap();
+    let resolver = tcp.local_addr().unwrap();
+    let udp = UdpSocket::bind(resolver).await.unwrap();
+    tokio::spawn(async move {
+        respond(&udp, TRUNCATED).await;
+        let (mut stream, _) = tcp.accept().await.unwrap();
+        let query = read(&mut stream).await.unwrap();
+        let refusal = crate::answer::refusal(&query);
+        write(&mut stream, &refusal).await.unwrap();
+    });
+    let response = exchange(resolver, &message(QUERY, 0), Transport::Udp).await;
+    assert_eq!(response.unwrap(), message(TRUNCATED, 0));
+}
