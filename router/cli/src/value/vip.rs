@@ -15,7 +15,8 @@ pub(crate) struct VipAddress(pub(crate) IpAddr);
 
 impl VipAddress {
     fn checked(address: IpAddr) -> Result<Self, ConfigError> {
-        let is_special = match address.to_canonical() {
+        let address = address.to_canonical();
+        let is_special = match address {
             IpAddr::V4(four) => four.is_broadcast() || four.is_link_local(),
             IpAddr::V6(six) => six.is_unicast_link_local(),
         };
@@ -25,7 +26,7 @@ impl VipAddress {
                 "{address} cannot be a VIP; use an unused unicast address in the hosts' LAN"
             )));
         }
-        Ok(Self(address.to_canonical()))
+        Ok(Self(address))
     }
 }
 
@@ -127,6 +128,9 @@ mod tests {
             "192.0.2.50:0",
             "0.0.0.0:80",
             "127.0.0.1:80",
+            "[::ffff:127.0.0.1]:80",
+            "[::ffff:0.0.0.0]:80",
+            "[::ffff:224.0.0.1]:80",
             "[ff02::1]:80",
             "192.0.2.50:80/http",
         ] {
