@@ -289,7 +289,8 @@ impl Reader<'_, '_> {
         let Some(spec) = self.part::<NetworkPolicy>("spec", &self.object.spec) else {
             return isolate_all(self.object, self.groups);
         };
-        // An invalid selector fails closed: like an empty one, it isolates the whole namespace.
+        // An invalid selector counts as an empty one: the policy isolates the whole namespace, and
+        // its rules allow traffic for every pod there.
         let selector = self
             .part::<Option<Selector>>("podSelector", &spec.pod_selector)
             .flatten();
