@@ -9,6 +9,10 @@
 //! A router accepts only entries that a trusted CA key has signed. If that key is taken out of its
 //! keyring, the entries are *inherited*: they stay in force until an admin signs them with the new
 //! key (`checkpoint.rs`).
+//!
+//! During a rotation the keyring has two keys. The *base* is the oldest key whose signatures the
+//! replica relies on. A checkpoint makes its own key the base, which *retires* an older key: that
+//! one is no longer trusted, even while it is in the keyring.
 
 mod checkpoint;
 mod entry;
@@ -41,7 +45,7 @@ const FORGED: u64 = 1 << 62;
 /// Cluster entries as a router sends and saves them. The default is the state of a new router.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EntryBatch {
-    /// The keys under which the entries were collected, the current one first.
+    /// The CA keys of the replica, from the current one back to the base.
     keys: Vec<PublicKey>,
     checkpoint: Option<Checkpoint>,
     /// Whether these are all of the sender's entries, or only a change.
@@ -61,7 +65,7 @@ impl EntryBatch {
         }
     }
 
-    /// Returns the CA keys under which the entries were collected.
+    /// Returns the CA keys that the router trusted when it stored the entries, the newest first.
     pub fn keys(&self) -> &[PublicKey] {
         &self.keys
     }
@@ -93,8 +97,8 @@ pub enum EntryChange {
 pub struct ClusterEntries {
     scheme: Scheme,
     keyring: Vec<Authority>,
-    /// The keys under which the entries were collected. The last is their *base*, and older ones
-    /// are retired.
+    /// The CA keys from the newest back to the base. Unlike `keyring`, they are saved, and stay
+    /// unchanged when the base leaves the keyring.
     keys: Vec<PublicKey>,
     cluster: Option<ClusterId>,
     stage: Stage,
@@ -143,6 +147,7 @@ impl ClusterEntries {
         if self.keys.is_empty() || !self.stage.has_entries() {
             self.keys = self.keyring.iter().map(|authority| authority.key).collect();
         } else if let Some(base) = self.base() {
+            // The base stays, but the keys that are newer than it may have changed.
             self.rebase(self.keyring[base].key);
         }
     }
@@ -169,7 +174,8 @@ impl ClusterEntries {
         self.base().is_none()
     }
 
-    /// Whether a trusted key was already in use beside the base.
+    /// Whether the keyring has held the base together with a key that is trusted now, as in a
+    /// rotation. It is false if the secret was replaced in one step.
     pub(crate) fn had_overlap(&self) -> bool {
         self.keys.iter().any(|key| self.trusts(key))
     }
@@ -191,7 +197,7 @@ impl ClusterEntries {
         self.note(Evidence::ClusterId);
     }
 
-    /// Whether this replica descends from the cluster's.
+    /// Returns the start-up stage, which says whether this router has the cluster's entries.
     pub fn stage(&self) -> Stage {
         self.stage
     }
@@ -305,6 +311,7 @@ impl ClusterEntries {
             .any(|authority| authority.key == *key)
     }
 
+    /// Whether a signature for `cluster` counts here. `None` dates from before the founding.
     fn is_for_us(&self, cluster: Option<ClusterId>) -> bool {
         cluster.is_none() || cluster == self.cluster
     }
@@ -322,7 +329,8 @@ impl ClusterEntries {
         self.hash ^ codec::hash(&codec::encode(&generation))
     }
 
-    /// What only a snapshot can change at a peer.
+    /// The replica's state apart from its entries. If it changes, the peers are sent a snapshot,
+    /// because a partial batch has no checkpoint and does not advance their stage.
     fn generation(&self) -> (Option<CheckpointId>, bool, Stage) {
         (self.checkpoint_id(), self.is_inherited(), self.stage)
     }
@@ -347,8 +355,8 @@ impl ClusterEntries {
             self.note(Evidence::PeerEntries {
                 is_founded: self.is_founded(batch.stage),
             });
-            // The router has had a wrong key for a while, and the peer's entries have replaced all
-            // of its own.
+            // A base that was replaced without a rotation was a wrong key. Once all entries have
+            // trusted signatures, none is left to adopt, so the router takes the peer's base.
             if self.is_inherited()
                 && !self.had_overlap()
                 && self.in_force().all(|entry| self.is_trusted(entry))
@@ -375,7 +383,8 @@ impl ClusterEntries {
             match self.merge(entry) {
                 Ok(merged) => new.extend(merged),
                 Err(EntryError::Full) => was_refused = true,
-                Err(_) => return (new, true), // Each forged signature costs CPU time.
+                // Drop the rest, so that a batch of forgeries costs only one failed verification.
+                Err(_) => return (new, true),
             }
         }
         (new, was_refused)

@@ -61,6 +61,7 @@ fn cell(text: &str) -> Cell {
 /// Renders a table without borders. Only its last column wraps.
 fn table(rows: impl Iterator<Item = Vec<Cell>>, width: Option<u16>) -> String {
     let mut table = Table::new();
+    // Terminal detection is off, so that `width` alone decides about wrapping and colours.
     table
         .load_style(presets::NOTHING)
         .force_no_tty()

@@ -3,7 +3,8 @@
 //!
 //! A router without free addresses requests a block at once, so both sides of a partition can
 //! allocate. The addresses of a failed router are stranded until it is removed. Most routers
-//! therefore own few addresses, and one long-lived router gets a reserve.
+//! therefore own few addresses, and a router with many grants a *reserve* to one long-lived peer,
+//! so that the cluster can still allocate if the grantor fails.
 
 use std::time::{Duration, Instant};
 
@@ -20,8 +21,8 @@ const RESERVE_DIVISOR: u64 = 8;
 /// The minimum reserve worth granting to a peer, in addresses.
 const SMALLEST_RESERVE: u64 = 256;
 /// A router requests a block in advance only if a peer reports this many free addresses. A report
-/// can be twice the true number, and the peer must keep one address, or the two would take the last
-/// ones from each other for ever.
+/// is approximate and can be twice the true number, and the peer must keep one address, or the two
+/// would take the last ones from each other for ever.
 const SPARE: u64 = 4;
 
 /// Whether this router should request a block although no call is waiting for an address.

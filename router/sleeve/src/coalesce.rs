@@ -17,6 +17,9 @@ const SEGMENTS: usize = 64;
 /// The maximum payload of a GSO frame in bytes. With its headers, the frame stays below 64 KiB.
 const PAYLOAD: usize = 65_000;
 const UDP_HEADER: usize = 8;
+/// The offsets of the length and the checksum in the UDP header.
+const UDP_LENGTH_AT: usize = 4;
+const UDP_CHECKSUM_AT: usize = 6;
 const DONT_FRAGMENT: u16 = 0x4000;
 
 /// Writes the longest possible run at the start of `frames` to `out`, as one GSO frame. Returns the
@@ -69,9 +72,11 @@ fn can_start_run(frame: &[u8], ip: &IpHeader<'_>, offload: Offload) -> bool {
         && frame[0] & 1 == 0
         && frame.len() > ip.transport + UDP_HEADER
         && is_length_from(length_field, counted_from)
-        && is_length_from(ip.transport + 4, ip.transport)
-        && (offload.flags, offload.segmentation) == (NEEDS_CHECKSUM, 0)
-        && (usize::from(offload.checksum_start), offload.checksum_offset) == (ip.transport, 6)
+        && is_length_from(ip.transport + UDP_LENGTH_AT, ip.transport)
+        && offload.flags == NEEDS_CHECKSUM
+        && offload.segmentation == 0
+        && usize::from(offload.checksum_start) == ip.transport
+        && usize::from(offload.checksum_offset) == UDP_CHECKSUM_AT
 }
 
 /// Whether segmentation would restore `frame` as segment `number` of a run that starts with
@@ -80,6 +85,7 @@ fn is_segment(frame: &[u8], number: u16, first: &[u8], ip: &IpHeader<'_>) -> boo
     if frame.len() != first.len() {
         return false;
     }
+    // The UDP checksums are compared too: an offloaded one covers only the pseudo-header so far.
     let same = |range: std::ops::Range<usize>| frame[range.clone()] == first[range];
     let headers = ip.transport + UDP_HEADER;
     if ip.is_ipv6 {
@@ -120,9 +126,9 @@ fn set_lengths(frame: &mut [u8], ip: &IpHeader<'_>) -> Option<()> {
     }
 
     let udp_length = u16::try_from(frame.len() - ip.transport).ok()?;
-    put(frame, ip.transport + 4, udp_length).ok()?;
+    put(frame, ip.transport + UDP_LENGTH_AT, udp_length).ok()?;
     let pseudo_header = fold(add(u64::from(UDP) + u64::from(udp_length), ip.addresses));
-    put(frame, ip.transport + 6, pseudo_header).ok()
+    put(frame, ip.transport + UDP_CHECKSUM_AT, pseudo_header).ok()
 }
 
 #[cfg(test)]

@@ -171,7 +171,8 @@ pub struct Transmit {
     pub source: Option<Source>,
     /// The link to the next hop.
     pub egress: Egress,
-    /// The next hop, if it is in another site and the datagrams have frames.
+    /// The gateway of another site against whose link the datagrams are counted; `None` within a
+    /// site, and for control traffic.
     pub(crate) gateway: Option<PeerName>,
     route: Route,
     bytes: Vec<u8>,
@@ -227,6 +228,7 @@ impl Transmit {
             && *label != flow
         {
             *label = flow;
+            // The open datagram has the previous label, and relays queue it by that.
             self.finish_datagram();
         }
     }
@@ -264,6 +266,7 @@ impl Transmit {
     /// Adds a control chunk in its own datagram, padded to `length` bytes. The transmit must still
     /// be empty.
     pub fn add_control(&mut self, control: Control, length: usize) {
+        // The transmit is empty, so this only writes the headers, whatever the sizes.
         self.make_room(length, length);
         control.write(&mut self.bytes);
         let padded_end = self.finished + length.saturating_sub(TAG);
@@ -307,6 +310,7 @@ impl Transmit {
     pub fn take_counters(mut self, keys: &mut Keys, lane: u8) -> Option<Self> {
         self.finish_datagram();
         self.key = Some(keys.reserve(lane, self.lengths.len() as u64)?);
+        // Lane 0 has no port of its own.
         self.source = (lane != 0).then_some(Source::Lane(lane));
         Some(self)
     }
@@ -390,6 +394,7 @@ impl Transmit {
     }
 }
 
+/// Converts a length or an offset within a frame. Frames are far too short for it to saturate.
 fn to_u32(length: usize) -> u32 {
     u32::try_from(length).unwrap_or(u32::MAX)
 }
@@ -423,8 +428,8 @@ pub struct Data<'a> {
     pub arrival: Arrival,
     /// The key index and the counter.
     pub header: Header,
-    /// The lane of a direct datagram, or the flow label of a relayed one. Routers reorder only
-    /// datagrams that differ in this.
+    /// Identifies the ordered stream of the datagram, not its position in it: the lane if it is
+    /// direct, or the flow label if it is relayed. Routers never reorder within one stream.
     pub sequence: u8,
     /// The plaintext: a sequence of chunks.
     pub chunks: &'a [u8],
@@ -501,10 +506,8 @@ impl Opener {
             .keys
             .get(&header.index)
             .ok_or(RejectReason::UnknownIndex)?;
-        let sequence = bytes[..start]
-            .get(FLOW_AT)
-            .copied()
-            .unwrap_or(header.lane());
+        let relay_header = &bytes[..start];
+        let sequence = relay_header.get(FLOW_AT).copied().unwrap_or(header.lane());
         let (front, body) = bytes.split_at_mut(start + HEADER);
         let chunks = cipher.open(header.counter, front, body)?;
         Ok(Data {

@@ -39,6 +39,7 @@ impl Calls<'_> {
             } else if entry.id::<RouteApproval>().is_none()
                 && entry.id::<RouteWithdrawal>().is_none()
             {
+                // Route entries have no value to validate. Any other kind is unknown.
                 return Err(unreadable().into());
             }
         }
@@ -46,8 +47,10 @@ impl Calls<'_> {
         lines.extend(applied.check(&policies, &self.local.workloads())?);
 
         let mesh = &mut self.peers.network.mesh;
-        // A router that lacks entries cannot tell that a tombstone deletes nothing.
-        if self.local.policies.known_hash().is_some() {
+        // Skip writes that change nothing, unless this router may lack entries: a tombstone could
+        // then delete one that only its peers hold.
+        let has_entries = self.local.policies.known_hash().is_some();
+        if has_entries {
             entries.retain(|entry| mesh.cluster_entries().is_changed_by(entry));
         }
         let changed = !entries.is_empty();
@@ -126,8 +129,9 @@ impl Calls<'_> {
         })))
     }
 
-    /// Signs the cluster entries again. Unless `force` is set, it waits for every peer, whose
-    /// changes would be lost.
+    /// Signs the cluster entries again, which discards tombstones and the entries named in
+    /// `without`. It also voids writes that this router has not seen, so it waits for every peer
+    /// unless `force` is set.
     pub(super) fn renew_cluster_entries(&mut self, without: &[String], force: bool) -> Attempt {
         self.check_is_admin()?;
         if !force && let Some(silent) = self.silent_peer() {
@@ -201,6 +205,8 @@ impl Calls<'_> {
         }
     }
 
+    /// Defers the call while the router catches up after its start. It does not block: the call is
+    /// retried.
     fn wait_for_sync(&self) -> Result<(), Failure> {
         if self.peers.network.is_catching_up() {
             return Err(Failure::not_synced());

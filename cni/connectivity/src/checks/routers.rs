@@ -58,13 +58,15 @@ pub(crate) fn expects_encryption(routers: &[Router]) -> Result<(), &'static str>
         .iter()
         .filter_map(|router| router.status.as_ref().ok())
         .collect();
+    // Only sleeve encrypts. With a secret, routers use a kernel datapath only on a trusted
+    // underlay.
     let plaintext = |peer: &Peer| peer.datapath.is_some_and(Datapath::is_kernel);
-    let trusted = |status: &&Status| status.peers.iter().any(plaintext);
+    let trusts_underlay = |status: &&Status| status.peers.iter().any(plaintext);
     if known.is_empty() {
         Err("no router reported whether it encrypts")
     } else if !known.iter().all(|status| status.encryption) {
         Err("no secret is set: frames are unencrypted")
-    } else if known.iter().any(trusted) {
+    } else if known.iter().any(trusts_underlay) {
         Err("routers trust the underlay and do not encrypt")
     } else {
         Ok(())
@@ -103,7 +105,8 @@ fn reach(nodes: &[String], known: &[(&str, &Status)]) -> Outcome {
     let mut failures = Vec::new();
     for (node, status) in known {
         for peer in &status.peers {
-            // Peers that are not ready nodes of this cluster are outside the test.
+            // Peers that are not ready nodes of this cluster are outside the test. The DaemonSet
+            // makes the node's name the router's nickname.
             if !peer.reachable && nodes.contains(&peer.nickname) {
                 let pair = format!("{node} → {}", peer.nickname);
                 failures.push(failure(&pair, "not reachable"));

@@ -28,6 +28,7 @@ struct SocketFile(PathBuf);
 
 impl Drop for SocketFile {
     fn drop(&mut self) {
+        // If the file stays, the next `Server::bind` replaces it.
         let _ = fs::remove_file(&self.0);
     }
 }
@@ -73,9 +74,10 @@ async fn call(State(host): State<Host>, UrlPath(method): UrlPath<String>, body: 
             if let Some(error) = answer.get("Err") {
                 tracing::warn!(method = name, %error, "Docker request failed");
             }
+            // Docker reads a failure from the `Err` field, so the status is 200 either way.
             Json(answer).into_response()
         }
         Ok(None) => StatusCode::NOT_FOUND.into_response(),
-        Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
+        Err(_panic) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
     }
 }

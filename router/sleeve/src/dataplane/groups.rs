@@ -1,4 +1,4 @@
-//! Keeps a multicast stream from the peers that have no receiver for it.
+//! Multicast pruning: a stream is not sent to peers that have no receiver for its group.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -33,7 +33,7 @@ pub(super) fn stream_group(frame: &[u8]) -> Option<IpAddr> {
     (group.is_multicast() && !is_always_flooded(group)).then_some(group)
 }
 
-/// The groups of the peers that do not want all.
+/// The multicast groups that each peer has announced. A peer without an entry gets every group.
 #[derive(Debug, Default)]
 pub(super) struct Groups(BTreeMap<PeerName, BTreeSet<IpAddr>>);
 

@@ -42,7 +42,7 @@ pub(super) fn verb(request: &Request) -> Option<&'static str> {
 }
 
 impl CniTimes {
-    /// Records a completed call.
+    /// Records a completed call. Every result of [`verb`] has a histogram.
     pub(super) fn add(&mut self, verb: &str, time: Duration, failed: bool) {
         let Some(calls) = self.0.get_mut(verb) else {
             return;
