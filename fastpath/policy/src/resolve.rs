@@ -289,14 +289,11 @@ impl Reader<'_, '_> {
         let Some(spec) = self.part::<NetworkPolicy>("spec", &self.object.spec) else {
             return isolate_all(self.object, self.groups);
         };
-        // An invalid selector counts as an empty one: the policy isolates the whole namespace, and
-        // its rules allow traffic for every pod there.
-        let selector = self
-            .part::<Option<Selector>>("podSelector", &spec.pod_selector)
-            .flatten();
+        let selector = self.part::<Option<Selector>>("podSelector", &spec.pod_selector);
+        let is_selector_valid = selector.is_some();
         let selects = self.groups.pods(
             &Within::Namespace(&self.object.namespace),
-            &selector.unwrap_or_default(),
+            &selector.flatten().unwrap_or_default(),
         );
         if let Some(unexpected) = spec
             .policy_types
@@ -305,8 +302,14 @@ impl Reader<'_, '_> {
         {
             self.problem(format!("policyTypes: unknown type {unexpected}"));
         }
-        let ingress = self.network_rules(&spec, Direction::Ingress, selects);
-        let egress = self.network_rules(&spec, Direction::Egress, selects);
+        let mut ingress = self.network_rules(&spec, Direction::Ingress, selects);
+        let mut egress = self.network_rules(&spec, Direction::Egress, selects);
+        if !is_selector_valid {
+            // The policy now selects the whole namespace, for which its rules were not meant.
+            for rules in [&mut ingress, &mut egress].into_iter().flatten() {
+                rules.clear();
+            }
+        }
         Policy {
             name: self.object.full_name(),
             tier: Tier::Network,

@@ -179,7 +179,7 @@ fn an_invalid_field_allows_nothing() {
             "unknown field `schedule`",
         ),
         (
-            json!({"podSelector": {"matchNames": ["a"]}}),
+            json!({"podSelector": {"matchNames": ["a"]}, "ingress": [{}]}),
             "unknown field `matchNames`",
         ),
         (
