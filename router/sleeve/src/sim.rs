@@ -497,7 +497,8 @@ impl Net {
                     false,
                     [0; 32],
                 );
-                handshake.read(&bytes[5..118]).is_ok()
+                // The Noise message lies between the sender index and the two MACs.
+                handshake.read(&bytes[5..bytes.len() - 32]).is_ok()
             }
             Ok(Kind::Data) => self.nodes[node].keys.iter().any(|keys| {
                 let header = Header::parse(bytes).unwrap();

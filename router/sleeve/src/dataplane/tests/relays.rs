@@ -215,6 +215,9 @@ fn a_relay_cannot_decrypt_what_it_forwards() {
     );
     for bytes in &inner {
         assert!(!net.can_open(1, bytes), "{bytes:?}");
+        if Kind::of(bytes) == Ok(Kind::Initiation) {
+            assert!(net.can_open(0, bytes) || net.can_open(2, bytes));
+        }
     }
     assert!(
         inner.iter().any(|bytes| net.can_open(0, bytes))
