@@ -87,7 +87,7 @@ fn ready(routers: &[Router]) -> Outcome {
             Ok(status) if status.ready => {}
             Ok(status) => {
                 let reason = status.ipam.reason.as_deref();
-                let reason = reason.unwrap_or("the bridge is not set up");
+                let reason = reason.unwrap_or("see 'weft status'");
                 failures.push(failure(&router.node, format!("not ready: {reason}")));
             }
             Err(error) => failures.push(failure(&router.node, error)),
