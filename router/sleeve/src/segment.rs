@@ -95,8 +95,10 @@ fn complete_checksum<'a>(
     scratch.clear();
     scratch.extend_from_slice(frame);
     let start = usize::from(vnet.checksum_start);
-    let sum = fold(add(0, scratch.get(start..).ok_or(Unfinishable)?));
-    put(scratch, start + usize::from(vnet.checksum_offset), !sum)?;
+    let sum = !fold(add(0, scratch.get(start..).ok_or(Unfinishable)?));
+    // In UDP, zero means that there is no checksum (RFC 768). To TCP, both values are the same.
+    let sum = if sum == 0 { u16::MAX } else { sum };
+    put(scratch, start + usize::from(vnet.checksum_offset), sum)?;
     Ok(scratch)
 }
 
@@ -472,6 +474,13 @@ pub(crate) mod tests {
             [],
             "the payload is unusable without its headers"
         );
+    }
+
+    #[test]
+    fn a_checksum_of_zero_is_written_as_all_ones() {
+        let mut scratch = Vec::new();
+        let frame = complete_checksum(&[0, 0, 0xff, 0xff], &Offload::default(), &mut scratch);
+        assert_eq!(frame.unwrap(), [0xff; 4]);
     }
 
     #[test]
