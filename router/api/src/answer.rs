@@ -15,7 +15,7 @@ pub enum Response {
     Done(Vec<String>),
     /// Addresses with their prefix lengths.
     Addresses(Vec<String>),
-    /// Containers that may start again.
+    /// The stopped containers whose former addresses are still free.
     Stopped(Vec<crate::StoppedContainer>),
     /// The status document.
     Status(Box<Status>),
@@ -39,7 +39,8 @@ pub enum Response {
     AppliedPolicies {
         /// Each policy by `NAMESPACE/NAME`; `None` if the router cannot read it.
         policies: std::collections::BTreeMap<String, Option<weft_policy::Object>>,
-        /// Whether the router has enforced policies that no host has any more.
+        /// Whether `policies` may be incomplete: the router has enforced policies before, but no
+        /// host has their cluster entries any more.
         are_lost: bool,
     },
     /// The submitted cluster entries are in effect.
@@ -51,7 +52,7 @@ pub enum Response {
     },
     /// Whether a connection is allowed.
     PolicyVerdict(PolicyVerdict),
-    /// The connections most recently denied by policy, oldest first.
+    /// The connections most recently denied by policy, in their `Ord` order, which is oldest first.
     Denied(Vec<DeniedConnection>),
     /// The cluster entries.
     ClusterEntries(crate::EntryState),
@@ -71,7 +72,7 @@ pub enum Response {
     Removed {
         /// The peer, and what became of it.
         peer: crate::RemovedPeer,
-        /// The same for people, with what is left to do.
+        /// Lines for the user that describe the removal, and what is left to do.
         messages: Vec<String>,
     },
     /// The hosts that were authorized.
@@ -80,8 +81,8 @@ pub enum Response {
     PeerName(String),
     /// The result of a CNI `ADD`.
     CniAttached(Box<CniAttached>),
-    /// The ids of the Docker containers that may not query every resolver, of those that a
-    /// heartbeat has asked about.
+    /// Those ids in a heartbeat's `with_host_resolver` whose DNS queries a policy restricts. The
+    /// Docker plugin redirects their queries, which Docker would otherwise forward itself.
     RestrictedDns(std::collections::BTreeSet<String>),
     /// See [`DockerHeartbeat::namespaces`](crate::DockerHeartbeat::namespaces).
     DockerNamespaces(std::collections::BTreeMap<String, Vec<std::path::PathBuf>>),
@@ -89,7 +90,7 @@ pub enum Response {
     DockerPorts(std::collections::BTreeMap<String, Vec<String>>),
 }
 
-/// The reply envelope on both sockets: a response or an error.
+/// The reply envelope on the API socket and the attach socket: a response or an error.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Answer<T = Response> {

@@ -1,4 +1,7 @@
 //! The blocking client: each request has its own connection and one deadline.
+//!
+//! Most requests go by HTTP to the API socket. Those that pass file descriptors go as one packet to
+//! the *attach socket*. The crate documentation describes both.
 
 use std::{
     io::{self, IoSlice},
@@ -31,7 +34,7 @@ pub const CALL_PATH: &str = "/v1/call";
 pub(crate) const LARGEST_PACKET: usize = 64 << 10;
 
 /// Extra time added to the client's timeout, so that the router times out first and can report the
-/// cause.
+/// cause. It comes on top of the margin in `Request::client_timeout`.
 const EXTRA_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Derives the attach socket's path from the API socket's path: `weft.sock` becomes

@@ -22,7 +22,7 @@ pub struct CniName {
 }
 
 impl CniName {
-    /// The id under which the IPAM-only plugin holds an address.
+    /// The allocation id that the IPAM-only plugin (`weft-ipam`) uses for this interface.
     pub fn lease_id(&self) -> String {
         format!("{}/{}", self.container, self.ifname)
     }
@@ -191,7 +191,8 @@ impl PendingOperation {
     }
 }
 
-/// Percent-encodes an interface name for use in a file name. Container ids need no encoding.
+/// Percent-encodes an interface name for use in a file name. Container ids need no encoding,
+/// because the plugin has validated them (`check_container_id`).
 fn escaped(name: &str) -> String {
     let letter = |byte: u8| {
         if byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-') {
@@ -203,7 +204,8 @@ fn escaped(name: &str) -> String {
     name.bytes().map(letter).collect()
 }
 
-/// The directory of queued operations, next to the router's API socket.
+/// The directory of queued operations, next to the router's API socket. Despite its name, it holds
+/// every kind of `PendingOperation`.
 ///
 /// A process must hold an exclusive `flock` on the directory while it runs an operation. Otherwise
 /// a stale `DEL` could remove a pod that has been recreated in the meantime.

@@ -1,4 +1,6 @@
 //! What `weft-docker` tells the router about itself, for `weft status` and `weft doctor`.
+//!
+//! An *attachment* is the router's record of one container interface on the overlay.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -48,11 +50,12 @@ pub struct DockerHeartbeat {
     /// The names of the Weft networks of this host.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub networks: BTreeSet<String>,
-    /// The subnet of each Weft network, by its name. Without `--subnet`, Docker lists only its
-    /// first address.
+    /// The subnet of each Weft network, by its name. For a network without `--subnet`, Docker shows
+    /// no real subnet, so this is its gateway address.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub subnets: BTreeMap<String, Ipv4Net>,
-    /// The containers that the router compares with its own.
+    /// The containers as Docker sees them. The router compares them with its attachments, to report
+    /// those that have lost their Weft network.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub containers: Vec<DockerContainer>,
 }
@@ -95,7 +98,7 @@ pub struct StoppedContainer {
     pub id: String,
     /// The address that it had.
     pub address: Ipv4Addr,
-    /// Its namespace.
+    /// The scope of its DNS names, such as a Compose project; not a network namespace.
     pub namespace: Option<String>,
     /// The name of its network.
     pub network: Option<String>,

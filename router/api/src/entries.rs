@@ -1,4 +1,5 @@
-//! The list of the cluster entries.
+//! The response for `weft entries`. Cluster entries are the items of cluster-wide state, such as
+//! policies and VIPs, in a gossiped last-writer-wins map.
 
 use serde::{Deserialize, Serialize};
 
@@ -18,6 +19,6 @@ pub struct ListedEntry {
     pub entry: String,
     /// The nickname of the host on which it was written.
     pub author: String,
-    /// Whether only an earlier secret has signed the entry.
+    /// Whether only an earlier cluster secret has signed the entry. It is in force all the same.
     pub awaits_signature: bool,
 }

@@ -16,7 +16,8 @@ pub struct Published {
     pub protocol: String,
     /// The backend: `NAME:PORT` of the containers, or `NAMESPACE/NAME` of a Kubernetes service.
     pub to: String,
-    /// Whether the port was published with `--local`. JSON omits `false`.
+    /// Whether the port was published with `--local`, which uses only the backends on the VIP's
+    /// owner. JSON omits `false`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_local: bool,
     /// The nickname of the host that currently owns the VIP.
@@ -103,11 +104,13 @@ pub struct ServiceAddress {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PodAddresses {
-    /// The cluster's id. Other Kubernetes clusters on the same overlay may use the same pod names.
+    /// The id of the Kubernetes cluster. Other Kubernetes clusters on the same overlay may use the
+    /// same pod names.
     pub cluster: String,
     /// The pods that have a static IP, keyed by `NAMESPACE/NAME`.
     pub fixed: BTreeMap<String, FixedAddress>,
-    /// Whether `fixed` has only the pods of this node, so that it shows no reservation as unused.
+    /// Whether `fixed` has only the pods of this node. The router then cannot conclude that a
+    /// reserved static IP is unused from its absence there.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub only_local: bool,
     /// The egress VIPs.

@@ -1,4 +1,7 @@
 //! Roles and join tokens.
+//!
+//! "The secret" is the cluster secret: the private key of the cluster's CA, which signs tokens and
+//! members. See `docs/encryption.md`.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -38,9 +41,10 @@ impl fmt::Debug for Sensitive {
 /// The parts of a new join token that only the router has.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IssuedToken {
-    /// The secret file of a member.
+    /// The text for a member's secret file. It has only the public keys of the cluster secrets.
     pub keyring: Sensitive,
-    /// The token's key with each of its certificates, in hex.
+    /// The token's key with a certificate, in hex: one for each secret of the issuer, which has two
+    /// during a rotation.
     pub keys: Vec<Sensitive>,
     /// Addresses of routers in the other sites, each with the name of its site.
     pub other_sites: Vec<(String, SocketAddr)>,
@@ -100,7 +104,7 @@ pub struct Founded {
     pub role: Role,
     /// Whether the call has founded the cluster, or taken addresses that had no owner.
     pub changed: bool,
-    /// The same for people.
+    /// Lines for the user that describe the result.
     pub messages: Vec<String>,
 }
 

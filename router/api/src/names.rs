@@ -43,8 +43,8 @@ pub struct Registration {
     /// The name of the runtime's network. The containers of one network resolve each other's names
     /// across namespaces.
     pub network: Option<String>,
-    /// Those of the full names that are host names or aliases, and so stay inside `network`. They
-    /// lack the namespace.
+    /// The full names that resolve only inside `network`, each without its namespace: those that
+    /// came from a host name or an alias of the runtime.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub network_only: Vec<String>,
     /// Whether the container should get new clients.
@@ -60,7 +60,7 @@ impl Registration {
     pub const ALIAS_LIMIT: usize = 256;
 
     /// Returns what to send instead after `refusal`, if that comes from a router that does not know
-    /// `network_only`.
+    /// `network_only`. No error code says so, but serde's message names the unknown field.
     pub fn for_older_router(&self, refusal: &ApiError) -> Option<Self> {
         refusal.message.contains("`network_only`").then(|| Self {
             network_only: Vec::new(),
@@ -69,7 +69,8 @@ impl Registration {
     }
 }
 
-/// All that a runtime calls a container, divided by how the router learns it.
+/// All names that a runtime has for a container, split into its full names and the fields of its
+/// `Registration`.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct RuntimeNames {
     /// The full names, which policies and VIPs can select.
@@ -93,8 +94,8 @@ impl RuntimeNames {
     /// The most characters of a malformed name that are kept.
     const SHOWN_LENGTH: usize = 100;
 
-    /// Divides the names of a container in `namespace`. Reverse lookups prefer its `own` names, in
-    /// their order.
+    /// Divides the names of a container in `namespace`. Reverse lookups prefer its `own` names,
+    /// such as its host name, in their order. `others` are the rest, such as its network aliases.
     pub fn new<'a>(
         own: impl IntoIterator<Item = &'a str>,
         others: impl IntoIterator<Item = &'a str>,
@@ -128,7 +129,7 @@ impl RuntimeNames {
             .filter(|full| self.full.len() < NAMES_LIMIT || self.full.contains(full));
 
         // What cannot be a full name still resolves as an alias. Own names are always aliases,
-        // because only those keep their order.
+        // because reverse lookups need their order, which the set `full` loses.
         let is_alias = origin == Origin::Own || full.is_none();
         if is_alias && self.aliases.iter().all(|known| known != name) {
             self.aliases.push(name.to_owned());
@@ -136,8 +137,8 @@ impl RuntimeNames {
         self.full.extend(full);
     }
 
-    /// Confines all full names to the container's network, except these: its name, its ID and its
-    /// service.
+    /// Confines all full names to the container's network, except those in `proper`: its name, its
+    /// ID and its service.
     #[must_use]
     pub fn confine_except(mut self, proper: &[Option<&str>]) -> Self {
         let is_proper = |name: &str| {

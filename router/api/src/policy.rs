@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use weft_policy::{Node, PodChanges, Policies};
 
-/// The policies that `weft-kube` sends. Those of a later version reach the router too, so that it
-/// can report them.
+/// The policies that `weft-kube` sends. Policies in the format of a later version decode as
+/// `Unreadable` instead of failing the request, so that the router can report them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum SentPolicies {
@@ -34,8 +34,8 @@ pub struct PolicyUpdate {
     /// The policies; `None` if they are unchanged. Their endpoints are the local pods, the nodes
     /// and the [identities](weft_policy::Identity) of all other pods.
     pub policies: Option<SentPolicies>,
-    /// The nodes that belong to `policies`. Only the router of a node can announce the addresses of
-    /// its pods.
+    /// The Kubernetes nodes that go with `policies`, each with its router. Only the router of a
+    /// node can announce the addresses of its pods.
     pub nodes: Vec<Node>,
     /// The changes to the pods on other nodes.
     pub pods: PodChanges,
@@ -78,8 +78,8 @@ pub struct PolicyVerdict {
 /// How far the network policies are in force.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyStatus {
-    /// The hash of this router's applied policies, as 16 hex digits; `None` while it does not know
-    /// them.
+    /// The hash of this router's policies from `weft policy apply`, as 16 hex digits; `None` while
+    /// it does not know them.
     pub hash: Option<String>,
     /// The nicknames of the hosts whose kernels do not enforce them.
     pub lagging: Vec<String>,

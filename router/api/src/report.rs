@@ -48,7 +48,8 @@ impl Report {
     }
 }
 
-/// Cuts off a text after its first `--label=KEY=`, with which a remedy attaches a container again.
+/// Cuts off a text after its first `--label=KEY=`. That flag appears in remedies that attach a
+/// container again, and in log lines that quote them.
 fn end_at_label_value(text: &mut String) {
     const FLAG: &str = "--label=";
     let Some(key) = text.find(FLAG).map(|at| at + FLAG.len()) else {

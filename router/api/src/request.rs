@@ -2,6 +2,8 @@
 //!
 //! Peers, addresses and subnets are strings, as the user typed them. The router validates them
 //! itself, because clients other than `weft` may use the socket.
+//!
+//! `docs/glossary.md` defines admin, member, lock out, cluster entry and ring.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -50,15 +52,16 @@ pub enum Request {
         /// The addresses, exactly as they were given to `PeerAdd`.
         peers: Vec<String>,
     },
-    /// Inherit a peer's addresses. An admin also locks a member out; otherwise a majority of all
-    /// routers must have lost the peer. Answered with `Response::Removed`, or `NotNow` without that
-    /// majority.
+    /// Remove a peer, and inherit its part of the address range. If an admin removes a member, that
+    /// member is also locked out; otherwise a majority of all routers must have lost the peer.
+    /// Answered with `Response::Removed`, or `NotNow` without that majority.
     PeerRemove {
         /// The peer's name or nickname.
         name: String,
         /// Whether to remove the peer without a majority, and even while it is reachable.
         force: bool,
-        /// Whether only to reclaim its addresses, because the operator has not named it.
+        /// Whether only to reclaim its addresses, without locking it out.
+        /// `weft peer remove --unreachable` sets this, because the user has not named the peer.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         may_return: bool,
     },
@@ -126,8 +129,8 @@ pub enum Request {
     /// List the cluster entries in force; answered with `Response::ClusterEntries`.
     #[serde(deserialize_with = "no_fields")]
     ClusterEntries,
-    /// Sign the cluster entries again. Answered with `Response::Done`, or `NotNow` while a peer is
-    /// lost.
+    /// Sign the cluster entries again, and discard their tombstones. Answered with
+    /// `Response::Done`, or `NotNow` while a peer is lost.
     RenewClusterEntries {
         /// The entries to discard, as `KIND/ID`.
         without: Vec<String>,
@@ -135,8 +138,8 @@ pub enum Request {
         /// lost.
         force: bool,
     },
-    /// End the conflict about a cluster entry, and leave its value as it is. Answered with
-    /// `Response::Done`, or `NotNow` while a peer is lost.
+    /// End the conflict that concurrent writes to a cluster entry have caused, and keep the value
+    /// that has won. Answered with `Response::Done`, or `NotNow` while a peer is lost.
     KeepClusterEntry {
         /// The name of the entry, as `KIND/ID`.
         name: String,
@@ -260,7 +263,7 @@ pub enum Request {
     /// `Response::CniAttached`.
     CniAdd(Box<CniAdd>),
     /// Remove an interface of a pod and release its addresses, if there are any. Answered with
-    /// `Response::Done` or `Response::Plan` after the interface is gone.
+    /// `Response::Done` after the interface is gone.
     CniDel(CniName),
     /// Check the interface of a pod; answered with its addresses, or fails with the problem found.
     CniCheck(CniName),
@@ -291,8 +294,8 @@ pub enum Request {
     /// Change the Kubernetes network policies or their pods. Answered with `Response::Done`: once
     /// new policies are enforced, and otherwise at once.
     UpdatePolicies(Box<PolicyUpdate>),
-    /// The same for an update that replaces everything, and in which every pod has an endpoint of
-    /// its own.
+    /// Like `UpdatePolicies`, but replaces everything, and lists every pod singly instead of
+    /// grouping remote pods that no policy can tell apart.
     SetPolicies {
         /// The policies, with all pods of the cluster. The router adds the addresses that gossip
         /// has.
@@ -335,8 +338,9 @@ pub enum Request {
     /// `Response::Denied`.
     #[serde(deserialize_with = "no_fields")]
     PolicyDrops,
-    /// Wait a few seconds until every reachable host enforces this router's applied policies.
-    /// Answered with `Response::Done`, with a line that names the hosts that do not.
+    /// Wait a few seconds until every reachable host enforces the same policies from
+    /// `weft policy apply` as this router. Answered with `Response::Done`, with a line that names
+    /// the hosts that do not.
     #[serde(deserialize_with = "no_fields")]
     PolicyVerify,
     /// All network policies; answered with `Response::Policies`.
@@ -438,6 +442,7 @@ impl Attachment {
                 self.netns
             )));
         }
+        // With empty addresses, names and labels, the attachment keeps those that it has.
         let request = Request::Attach(Attach {
             id: Some(self.id.clone()),
             addresses: Vec::new(),

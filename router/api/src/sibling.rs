@@ -1,8 +1,8 @@
 //! Finds the other programs of Weft beside the running one.
 //!
-//! Root runs and installs them, so their location is no proof: in a directory like `/tmp`, any user
-//! can create a file with the right name. Only root is trusted, and the users who could have
-//! changed the running binary anyway.
+//! Root runs and installs them, so they must be genuine. Their location does not prove that: in a
+//! directory like `/tmp`, any user can create a file with the right name. Only root is trusted, and
+//! the users who could have changed the running binary anyway.
 
 use std::fs::{self, Metadata};
 use std::io::{self, ErrorKind};

@@ -127,7 +127,7 @@ pub struct ThisPeer {
     pub name: String,
     /// The router's human-readable name.
     pub nickname: String,
-    /// Whether the router has the secret.
+    /// Admin if the router has the cluster secret, otherwise member.
     pub role: crate::Role,
     /// The number of times the router has been started.
     pub incarnation: u64,
@@ -230,7 +230,7 @@ pub struct Peer {
     pub nickname: String,
     /// The name of the peer's site (data centre).
     pub site: String,
-    /// Whether the peer has the secret.
+    /// Admin if the peer has the cluster secret, otherwise member.
     pub role: crate::Role,
     /// The version of Weft that the peer runs.
     pub version: Option<String>,
@@ -245,7 +245,8 @@ pub struct Peer {
     /// The name of the first relay on the path, if there is one.
     pub via: Option<String>,
     /// The names of the peers with which this peer has sessions. If more than 64 peers are
-    /// reachable, it names at most this router, and `missing_links` describes the rest.
+    /// reachable, it names at most this router, and `missing_links` describes the rest. Full lists
+    /// would grow with the square of the cluster's size.
     pub links: Vec<String>,
     /// The names of the peers with which this peer should have a session, but reports none. JSON
     /// omits an empty list.
@@ -339,7 +340,7 @@ pub struct Ipam {
     pub duplicates: Vec<Duplicate>,
 }
 
-/// An address that two hosts have leased.
+/// An address that two hosts have put to use. Each use is a *lease*, and the older one wins.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Duplicate {
     /// The address.
@@ -557,7 +558,8 @@ string_enum! {
         Disconnected = "disconnected",
         /// It was a bridge address, which the host has given up for a new one.
         Replaced = "replaced",
-        /// Weft has not connected its user, and so cannot disconnect it.
+        /// Weft has only allocated the address, and has no interface for it that it could
+        /// disconnect.
         Unmanaged = "unmanaged",
         /// Its router is unreachable. The duplicate is decided again when that router answers.
         Unreachable = "unreachable",

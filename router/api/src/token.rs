@@ -78,7 +78,8 @@ impl Token {
         let mut redacted = parts.next().unwrap_or_default().to_owned();
         for part in parts {
             let rest = part.trim_start_matches(|c: char| c.is_ascii_hexdigit());
-            // A few digits are the start of a word, as in the file name `weft-secret-backup`.
+            // Fewer hex digits than a checksum has are no token, but the start of a word, as `bac`
+            // in the file name `weft-secret-backup`.
             if part.len() - rest.len() < 2 * CHECKSUM {
                 redacted.extend([self.prefix(), part]);
             } else {

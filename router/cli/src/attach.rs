@@ -1,5 +1,8 @@
 //! `weft attach` and `weft detach`. The CLI opens the network namespace itself, because the path
 //! may not be visible to the router.
+//!
+//! The CLI also writes and removes `/etc/netns/NAME/resolv.conf`, because the router may be unable
+//! to write to `/etc`. Both commands remove the files that deleted namespaces have left behind.
 
 use weft_api::{
     ApiError, Attachment, Namespace, NetnsError, Request, Response, Status, attachment_id,
@@ -25,7 +28,8 @@ pub(super) fn attach(context: &mut Context<'_>, arguments: Attach) -> Result<Exi
     let namespace = arguments.namespace.map(String::from);
     let mut names: Vec<String> = arguments.names.into_iter().map(String::from).collect();
     if names.is_empty() && namespace.is_some() {
-        // The namespace is part of the names, so it needs at least one.
+        // `--namespace` is a scope for DNS names, not the network namespace. It reaches the router
+        // only as the suffix in `NAME.NAMESPACE`, so there must be at least one name.
         names.push(default_name(opened.path()).unwrap_or_else(|| typed.id.clone()));
     }
     let addresses = arguments.addresses.iter().map(ToString::to_string);

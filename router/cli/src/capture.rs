@@ -22,7 +22,8 @@ use crate::{
     io::sniffer::{self, Sniffer},
 };
 
-/// A pcap filter that excludes the ARP probes with which routers test their VXLAN paths.
+/// A pcap filter that excludes the ARP probes with which routers test their VXLAN paths. Their
+/// target is the dummy address of RFC 7600 (`PROBE_ADDRESS` in `weft-fastpath`).
 const NO_PROBES: &str = "not arp host 192.0.0.8";
 
 pub(super) fn run(context: &mut Context<'_>, arguments: &Capture) -> Result<ExitCode, CliError> {

@@ -1,4 +1,7 @@
 //! Submits cluster entries to the router, which signs them.
+//!
+//! Cluster entries are the items of cluster-wide state, such as policies and VIPs. They form a
+//! gossiped last-writer-wins map, so an accepted write can still lose to one on another host.
 
 use std::{fs, io, path::Path};
 
@@ -69,8 +72,8 @@ pub(super) fn submit_all(
     })
 }
 
-/// Waits briefly until all hosts enforce the router's applied policies. Returns a message that
-/// names those that do not.
+/// Waits briefly until all hosts enforce the same policies from `weft policy apply` as this router.
+/// Returns a message that names those that do not.
 pub(super) fn lagging_hosts(context: &Context<'_>) -> Result<Vec<String>, CliError> {
     let Response::Done(lines) = context.call(&Request::PolicyVerify)? else {
         return Err(CliError::Unexpected);

@@ -56,8 +56,9 @@ pub(super) fn run(context: &mut Context<'_>, command: CniCommand) -> Result<Exit
     context.show(Response::Done(lines))
 }
 
-/// Runs the DaemonSet's installer. The configuration makes the node Ready, so `--when` holds it
-/// back for the router.
+/// Runs the DaemonSet's installer. Kubernetes considers the node Ready once a CNI configuration
+/// exists. So the installer waits for the file of `--when`, which `weft-kube` creates when the
+/// router can attach pods.
 fn stay(context: &mut Context<'_>, arguments: &CniInstall) -> Result<ExitCode, CliError> {
     // Configure firewalld from the installer container rather than the router. Access to the host's
     // D-Bus is equivalent to root, and the router is exposed to the network.
@@ -304,7 +305,8 @@ fn install_text(text: &str, to: &Path) -> io::Result<()> {
 struct Temporary(PathBuf);
 
 impl Temporary {
-    /// Chooses a path in the same directory as `path`.
+    /// Chooses a path in the same directory as `path`, because a rename cannot cross file systems.
+    /// Removes what an earlier process with the same pid has left there.
     fn new(path: &Path) -> io::Result<Self> {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let temporary = Self(path.with_file_name(format!(".{name}.{}", process::id())));

@@ -64,6 +64,8 @@ impl ConfigFile {
         for (key, value) in table.get_ref() {
             let name: &str = key.get_ref().as_ref();
             let at = line(key.span().start);
+            // A client keeps the other known settings unvalidated, because commands such as
+            // `weft token` read them.
             if reader == Reader::Client && !CLIENT_KEYS.contains(&name) {
                 if let Some(arg) = known.get(name)
                     && let Some(values) = words(value.get_ref())

@@ -37,7 +37,8 @@ pub(super) fn run(
         // detect that rule before its own checks are requested.
         packet_findings = packets::run(&context.client, &status, outside);
         packet_findings.extend(crate::setup::docker_without_plugin(context));
-        // This makes the router read sleeve's drop counters, which its checks use.
+        // Called only for its side effect: it sends `Request::Metrics`, which makes the router
+        // fetch the data plane's drop counters. The router's checks use them.
         crate::status::get(context)?;
         nickname = status.peer.nickname;
         answer = context.client.call(&Request::Doctor);
@@ -103,7 +104,8 @@ fn without_router(
     let condition = store::inspect(&router.state_dir);
     let socket = &context.socket;
     if let Ok(store::Condition::InUse(pid)) = condition {
-        // A second router must not be started, and the first one has the ports.
+        // A router runs, but not (yet) on this socket. The checks below would advise starting a
+        // second one, and report the ports of the first as taken.
         let text = format!(
             "a router (pid {pid}) uses {}: wait until it has started, or name its socket with \
              --socket",

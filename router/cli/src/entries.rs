@@ -1,5 +1,9 @@
 //! `weft entries`: lists the cluster entries, ends their conflicts, and frees the room of deleted
 //! ones.
+//!
+//! Cluster entries are the items of cluster-wide state, such as policies and VIPs. A conflict
+//! arises when two hosts write one concurrently. A deleted entry stays as a tombstone until
+//! `renew`.
 
 use std::collections::BTreeSet;
 
@@ -25,6 +29,7 @@ struct Row {
     value: String,
     /// The nickname of the host on which the entry was written.
     author: String,
+    /// Whether only an earlier cluster secret has signed the entry. It is in force all the same.
     awaits_signature: bool,
 }
 

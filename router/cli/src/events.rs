@@ -87,6 +87,7 @@ pub(super) fn run(context: &mut Context<'_>) -> Result<ExitCode, CliError> {
 
         show(context, &take_detached(&mut before, &now))?;
         show(context, &changes(&before.status, &now.status))?;
+        // The router sends the denials sorted, which the binary search relies on.
         let new = denials
             .iter()
             .filter(|denial| known_denials.binary_search(denial).is_err());

@@ -1,5 +1,5 @@
-//! `weft expose`: opens the host's address on the bridge, and makes it the default gateway of
-//! attached containers.
+//! `weft expose`: gives the host an address on the bridge that containers may connect to, and makes
+//! it the default gateway of attached containers.
 
 use weft_api::Request;
 

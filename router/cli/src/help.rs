@@ -3,8 +3,8 @@
 
 use clap::Command;
 
-/// The headings, each with its commands. Plumbing commands are listed only in the man page and the
-/// reference.
+/// The headings, each with its commands. The other commands, which are for scripts and repairs, are
+/// listed only in the man page and the reference.
 const GROUPS: [(&str, &[&str]); 4] = [
     (
         "Everyday",

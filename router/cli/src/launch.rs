@@ -26,7 +26,8 @@ use weft_router::store::io as store;
 
 pub(super) use reload::{Invocation, RELOADABLE};
 
-/// The value of `--secret-file` that turns the protection off.
+/// The value of `--secret-file` for running without a cluster secret: any router can join, and
+/// frames are unencrypted.
 pub(super) const NONE: &str = "none";
 /// Maximum size of the secret file in bytes. A larger file was probably specified by mistake.
 const SECRET_FILE_LIMIT: u64 = 4096;
@@ -131,8 +132,9 @@ pub(super) fn run(
         read: Box::new(read),
     };
 
-    // A port in use ends only a first launch. By then, the router has dropped the capabilities to
-    // find its holder.
+    // A port in use is fatal only on the first launch; later ones report it as a problem. The
+    // process that holds it is looked up now, because the router drops the capabilities for that
+    // before it fails.
     let is_first = matches!(store::identity(&config.state_dir), Ok(None));
     let ports_in_use = if is_first {
         ports::in_use(&config)
@@ -149,14 +151,16 @@ pub(super) fn run(
     if is_addr_in_use && let Some(port) = ports_in_use.first() {
         return Err(anyhow::anyhow!("{error:#}; {}; {}", port.message, port.remedy).into());
     }
-    // A refusal has its own exit code, after which systemd does not restart the router.
+    // A refused configuration exits with `ExitCode::Usage`, after which systemd does not restart
+    // the router.
     match error.downcast::<ConfigError>() {
         Ok(refusal) => Err(refusal.into()),
         Err(error) => Err(CliError::Failed(error)),
     }
 }
 
-/// Returns the metrics page of an idle router with the default settings.
+/// Returns the metrics page of an idle router with the default settings, from which
+/// `weft reference` lists the metrics.
 pub(super) fn idle_metrics() -> Result<String, CliError> {
     let words = ["weft", "launch", "--nickname", "idle"].map(Into::into);
     let args = crate::parse(words, &Default::default()).map_err(|error| CliError::usage(&error))?;
@@ -245,6 +249,7 @@ fn config(
 }
 
 /// Returns the keys in the secret file, or else in `secret`, the value of `WEFT_SECRET`.
+/// `None` means that no secret is configured, and `Keyring::OPEN` that it is off on purpose.
 fn keyring(file: Option<PathBuf>, secret: Option<String>) -> Result<Option<Keyring>, CliError> {
     let keyring = match (file, secret) {
         (Some(path), _) if path == Path::new(NONE) => Keyring::OPEN,

@@ -244,6 +244,7 @@ fn run(
 fn read_config(args: &Args) -> Result<ConfigFile, CliError> {
     use args::Command::{Init, Join, Launch, Uninstall};
 
+    // `init` and `join` create the file, and an earlier `uninstall` may have removed it.
     let may_be_missing = matches!(args.command, Init(_) | Join { .. } | Uninstall { .. });
     if may_be_missing && args.config.as_ref().is_some_and(|path| !path.exists()) {
         return Ok(ConfigFile::default());

@@ -2,6 +2,7 @@
 
 use weft_router::io::WipedMemory;
 
+// Zeroes freed memory, so that no old session keys stay on the heap.
 #[global_allocator]
 static MEMORY: WipedMemory = WipedMemory;
 

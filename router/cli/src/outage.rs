@@ -35,7 +35,8 @@ pub(super) fn obstacles(context: &Context<'_>) -> Vec<Problem> {
     let path = given.unwrap_or(Path::new(config_file::DEFAULT_PATH));
     let config = launch::configured(given);
     let mut problems = match &config {
-        // The default settings are those of another router.
+        // The user asks about another socket than the default config file names, so that file says
+        // nothing about this router.
         Ok(config) if given.is_none() && config.socket != context.socket => return Vec::new(),
         Ok(config) => ports::in_use(config),
         Err(_) => Vec::new(),

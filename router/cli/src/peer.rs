@@ -48,7 +48,8 @@ pub(super) fn add(context: &mut Context<'_>, arguments: &PeerAdd) -> Result<Exit
 
     let is_foreign = |target: &String| dial_error(&status, target) == Some(DialError::OtherCluster);
     if targets.iter().any(is_foreign) {
-        // The former targets come back. A `--replace` is taken back as a whole.
+        // Restore the former targets, plus the new ones that lead to no other cluster. After
+        // `--replace`, none of the new ones stay.
         let mut peers = before;
         if !arguments.replace {
             peers.extend(targets.iter().filter(|target| !is_foreign(target)).cloned());
@@ -236,7 +237,8 @@ pub(super) fn remove(
     result
 }
 
-/// Returns the unreachable peers of this site, and the hosts without a record that own addresses.
+/// Returns the unreachable peers of this site, and the hosts that own addresses but are missing
+/// from the list of peers.
 fn unreachable(context: &Context<'_>) -> Result<BTreeSet<String>, CliError> {
     let Status {
         peer: me,
@@ -247,7 +249,8 @@ fn unreachable(context: &Context<'_>) -> Result<BTreeSet<String>, CliError> {
     } = status(context)?;
     let mut names: BTreeSet<String> = ipam.owners.into_iter().map(|owner| owner.peer).collect();
     names.retain(|name| *name != me.name && peers.iter().all(|peer| peer.name != *name));
-    // A suspended host may be running, in any site.
+    // A host that lacks the current secret or an authorization is missing from the peers too. But
+    // it may be running, in any site, so it keeps its addresses.
     for problem in problems {
         if matches!(problem.code, Code::SecretMismatch | Code::NotAuthorized) {
             names.retain(|name| !problem.peers.contains(name));

@@ -92,8 +92,8 @@ pub(super) fn run(context: &mut Context<'_>, to: &str, count: u32) -> Result<Exi
     Ok(ExitCode::Done)
 }
 
-/// Resolves a container name to its IPv4 address. Returns `None` if `name` is also a peer's
-/// nickname.
+/// Resolves a container name to its IPv4 address. Returns `None` if `name` is a peer's nickname, or
+/// no container has it. The caller then pings it as a peer.
 fn resolve(context: &Context<'_>, name: &str) -> Result<Option<IpAddr>, CliError> {
     let status = status::get(context)?;
     if status.peer.nickname == name || status.peers.iter().any(|peer| peer.nickname == name) {
@@ -207,7 +207,8 @@ fn denial(client: &Client, from: &str, to: Ipv4Addr) -> Option<String> {
     let Ok(Response::PolicyVerdict(verdict)) = client.call(&request) else {
         return None;
     };
-    // A lagging host may enforce other policies, so the verdict would be a guess.
+    // `lagging` lists the hosts involved that enforce other policies than this one. With any, the
+    // verdict would be a guess.
     (!verdict.allowed && verdict.lagging.is_empty()).then_some(verdict.reason)
 }
 

@@ -95,6 +95,7 @@ type Change = BTreeMap<String, Option<AppliedPolicy>>;
 /// The content of [`Response::AppliedPolicies`].
 struct Applied {
     policies: BTreeMap<String, Option<Object>>,
+    /// Whether the router has enforced policies before, but no host has their entries any more.
     are_lost: bool,
 }
 
@@ -130,7 +131,8 @@ impl Applied {
 
     /// Returns the change that removes all policies of a namespace, or of the cluster.
     fn remove_all(&self, namespace: Option<&str>) -> Change {
-        // With no policy known to delete, this tombstone says that the cluster is meant to have
+        // Routers that have lost their policies wait to get them back, and there is no entry to
+        // delete. A tombstone for this reserved ID tells them that the cluster is meant to have
         // none.
         if self.are_lost && namespace.is_none() {
             return Change::from([(AppliedPolicy::NONE.to_owned(), None)]);
@@ -145,8 +147,8 @@ impl Applied {
             .collect()
     }
 
-    /// Returns all policies or an error, because a cluster that is restored from a part would be
-    /// open.
+    /// Returns all policies or an error, because restoring a partial export would allow the traffic
+    /// that the missing policies deny.
     fn into_complete(self) -> anyhow::Result<Vec<Object>> {
         anyhow::ensure!(
             !self.are_lost,

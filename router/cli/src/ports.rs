@@ -1,5 +1,5 @@
-//! Names the process that holds a port. The client does this, because the router may not look into
-//! other processes.
+//! Names the process that holds a port. The client does this, because the router has dropped the
+//! capabilities to read `/proc/PID/fd` of other processes.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::{fmt, fs};
@@ -90,7 +90,8 @@ impl Port {
         }
     }
 
-    /// Parses a subject such as `TCP 6783`.
+    /// Parses a subject such as `TCP 6783`. The router's problems about ports must keep this form,
+    /// or their holders go unnamed.
     fn parse(subject: &str) -> Option<Self> {
         let (protocol, number) = match subject.split_once(' ')? {
             ("TCP", number) => (Protocol::Tcp, number),

@@ -16,7 +16,8 @@ use crate::exit_code::ExitCode;
 use crate::help::SETTINGS;
 use crate::launch::{self, RELOADABLE};
 
-/// The labels of the metrics that have no sample on an idle router.
+/// The labels of the metrics that have no sample on an idle router. All other labels are read from
+/// such a router's metrics page; these must be listed by hand.
 const SPARSE_LABELS: [(&str, &[&str]); 10] = [
     ("weft_bad_link", &["site", "to"]),
     ("weft_cni_call_duration_seconds", &["verb"]),

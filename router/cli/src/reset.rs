@@ -1,8 +1,8 @@
 //! `weft reset`: makes the router leave the cluster and remove its state. If the router is not
 //! running, `--force` makes the CLI clean up the host itself.
 //!
-//! Running containers lose their interface, so the command asks for confirmation. No terminal means
-//! no.
+//! Running containers lose their interface, so the command asks for confirmation. Without a
+//! terminal, it fails unless `--yes` or `--force` is given.
 
 use std::{
     io::{self, IsTerminal},
@@ -105,8 +105,8 @@ pub(super) fn confirm(
 
     let question = match status {
         Ok(Response::Status(status)) => prompt(&status.peer.nickname, &status.attachments),
-        // Without a router, the command refuses to touch a host that has state, and tells the user
-        // what to do.
+        // No need to ask: without a router and without `--force`, the caller refuses to touch a
+        // host that has state, and tells the user what to do.
         Err(error) if error.code == ErrorCode::NoRouter => return Ok(true),
         Ok(_) | Err(_) => prompt("this host", &[]),
     };

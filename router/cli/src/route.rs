@@ -1,4 +1,7 @@
 //! `weft route`: lists the subnet routes, and approves or withdraws announcements.
+//!
+//! A host *announces* the subnets in its `--routed-subnets`. Peers use the announcement of a member
+//! only once an admin (a host with the cluster secret) has approved it.
 
 use weft_api::{Request, Response, Status};
 use weft_gossip::{ClusterEntry, PeerName};
@@ -34,7 +37,8 @@ pub(super) fn run(context: &mut Context<'_>, arguments: &Route) -> Result<ExitCo
     submitted.finish(context, lines)
 }
 
-/// Resolves a nickname. A peer name may be of a host that is gone.
+/// Resolves a nickname. A peer name is taken without asking the router, so that the route of a host
+/// that is gone can be withdrawn.
 fn peer_name(context: &Context<'_>, host: &str) -> Result<PeerName, CliError> {
     if let Ok(name) = host.parse() {
         return Ok(name);

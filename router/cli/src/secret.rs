@@ -1,4 +1,5 @@
-//! Generates a cluster secret, and reads the one that `--key-file` lends to a router.
+//! Generates a cluster secret, and reads the one in `--key-file`. With that, a router that lacks
+//! the secret acts as an admin for one request.
 
 use std::{
     fs::File,

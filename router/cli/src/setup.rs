@@ -7,8 +7,9 @@
 //! ```
 //!
 //! Every step converges: it changes only what differs from this build and these flags, and a failed
-//! call takes its changes back. Only the call that has generated a cluster ID founds a cluster
-//! alone. With peers, `weft init` generates none.
+//! call takes its changes back. A host founds a cluster on its own only in the run of `weft init`
+//! that generates the cluster ID. Given peers, `weft init` generates none: it joins their cluster,
+//! or founds one with a majority of them.
 
 mod cluster;
 mod docker;
@@ -262,7 +263,8 @@ fn enter_cluster(
         Some(token) => cluster::join(context, plan, token)?,
     };
 
-    // Only a peer can confirm that an unrelated secret is newer than the one that it replaces.
+    // The token has no key in common with this host, so only a peer that accepts it shows that it
+    // is newer than the secret that it replaces.
     if matches!(answer, Answer::Pending(_)) && token.is_some() && plan.offer == Offer::Unrelated {
         return Err(anyhow!(
             "no peer answers that has the token's secret; repeat this when one runs, unless \
@@ -270,7 +272,7 @@ fn enter_cluster(
         )
         .into());
     }
-    // A port that was missing before is not the fault of this change.
+    // An unbound port causes a rollback only if the router had all its ports before this command.
     if had_its_ports {
         cluster::check_ports(context)?;
     }
@@ -293,6 +295,7 @@ fn print_json(
 }
 
 /// Finds out what the router of this host has done so far. `state_dir` is that of the command line.
+/// `brings_keys` says whether the command has a token or `--secret-file`.
 fn history(
     context: &Context<'_>,
     host: &Host,
@@ -330,8 +333,8 @@ fn history(
     })
 }
 
-/// Takes a failed first call back. A bridge that existed before stays, because containers may be
-/// using it.
+/// Undoes a failed command on a host that was not set up before. A bridge that existed before
+/// stays, because containers may be using it.
 fn undo(
     context: &Context<'_>,
     service: &Service,
@@ -340,7 +343,8 @@ fn undo(
     had_bridge: bool,
 ) -> anyhow::Result<()> {
     if !had_bridge && peer::status(context).is_ok_and(|status| cluster::is_connected(&status)) {
-        // The peers would wait for a router that has not told them that it leaves.
+        // The peers would wait for a router that has not told them that it leaves. If this fails,
+        // the host is cleaned up all the same.
         let _ = context.call(&Request::Reset { force: true });
     }
     service.stop_router()?;

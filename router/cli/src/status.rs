@@ -102,7 +102,8 @@ pub(super) fn fetch(client: &Client) -> Result<Status, CliError> {
     read(request(client)?)
 }
 
-/// Asks for the status. Falls back to stale counters if the data plane is too busy to respond.
+/// Asks for the status by `Request::Metrics`, which first fetches the data plane's counters. Falls
+/// back to stale counters if the data plane is too busy to respond.
 fn request(client: &Client) -> Result<Response, ApiError> {
     let short_timeout = client.clone().within(COUNTERS_TIMEOUT);
     match short_timeout.call(&Request::Metrics) {

@@ -14,7 +14,8 @@ use crate::exit_code::ExitCode;
 use weft_router::io::clock;
 use weft_router::vip::entries;
 
-/// How long a command waits for a VIP to get an owner, and the polling interval.
+/// How long a command waits for a VIP to get an owner (the host elected to answer for it), and the
+/// polling interval. A timeout is reported, but is no error.
 const TIMEOUT: Duration = Duration::from_secs(5);
 const INTERVAL: Duration = Duration::from_millis(50);
 

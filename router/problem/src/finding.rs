@@ -113,7 +113,7 @@ impl Diagnosis {
             }
         }
 
-        // `Command::local` leaves the host open.
+        // `Command::local` leaves `host` empty, to be filled in here.
         let commands = self
             .problems
             .iter_mut()
@@ -121,6 +121,7 @@ impl Diagnosis {
         for command in commands.filter(|command| command.host.is_empty()) {
             nickname.clone_into(&mut command.host);
         }
+        // `Code` declares causes before their consequences.
         self.problems.sort_by_key(|problem| problem.code);
     }
 }

@@ -24,7 +24,8 @@ pub enum Installation {
     },
 }
 
-/// This host. A remedy has no command for another one, because a peer could choose its words.
+/// This host. A remedy has no command for another one, because that would be built from what the
+/// peer gossips, and a hostile peer could then choose what root runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Host {
     /// The nickname of its router.
@@ -68,7 +69,8 @@ impl Host {
             Installation::DaemonSet { namespace, pod } => {
                 remedy.with(self.run(["kubectl", "-n", namespace, "delete", "pod", pod]))
             }
-            // Only the person who launched it has its command line and its environment.
+            // No command can restart it: only the person who launched it has its command line and
+            // its environment.
             Installation::Manual { .. } => remedy,
         }
     }

@@ -4,8 +4,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// What ends a problem. It does no more than that: a problem of one host never calls for a
-/// cluster-wide write.
+/// What ends a problem. A remedy changes no more than it must: a problem of one host never calls
+/// for a cluster-wide write.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Remedy {
     /// What to do, and any condition for the commands. It does not repeat them.

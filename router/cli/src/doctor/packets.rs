@@ -137,6 +137,7 @@ struct Checks<'a> {
 }
 
 impl Checks<'_> {
+    /// Pings the host from the container, and if that fails, the container from the host.
     fn host(&self, mut host_pinger: Pinger) -> io::Result<Finding> {
         let Some(host) = self.status.exposed.iter().find_map(|net| ipv4(net.addr())) else {
             return Ok(Finding::skipped(HOST, NOT_EXPOSED));
@@ -238,7 +239,8 @@ impl Checks<'_> {
             ));
         };
         let mut found: BTreeMap<_, Vec<Ipv4Addr>> = BTreeMap::new();
-        // A host answers at its bridge's address only if it is exposed.
+        // The endpoints include each peer's own bridge, whose MAC address derives from the peer
+        // name. It is skipped, because it answers only after `weft expose`.
         let is_bridge = |endpoint: &Endpoint| {
             let peer = endpoint.peer.parse::<PeerName>();
             peer.is_ok_and(|peer| MacAddr::from_peer(peer.as_u64()).to_string() == endpoint.mac)
@@ -259,6 +261,7 @@ impl Checks<'_> {
         Ok(found)
     }
 
+    /// Pings the containers of one peer. `peer` is its nickname, and `name` its unique peer name.
     fn peer(&self, peer: &str, name: &str, addresses: &[Ipv4Addr]) -> io::Result<Finding> {
         let allowed = addresses
             .iter()
@@ -369,7 +372,8 @@ impl Checks<'_> {
     }
 }
 
-/// Whether a network policy known to this host denies the connection.
+/// Whether a network policy known to this host denies the connection. A failed query counts as
+/// allowed, so the check is not skipped.
 fn is_denied(client: &Client, from: &str, to: IpAddr, port: &str) -> bool {
     let request = Request::PolicyTest {
         from: from.to_owned(),

@@ -167,8 +167,8 @@ pub(crate) fn misread_arguments(command: &str, arguments: &[OsString]) -> Option
     Some(format!("unexpected argument '{word}'; {hint}"))
 }
 
-/// The error for a router without a secret in an environment that has Weave's. It would run
-/// unencrypted by omission.
+/// The error for a launch with `WEAVE_PASSWORD` set, but no Weft secret. The user expects
+/// encryption, and would silently get none.
 pub(crate) const PASSWORD_IGNORED: &str = "WEAVE_PASSWORD is set, but Weft does not read it and \
                                            would run unencrypted; pass a secret from `weft secret \
                                            generate` in --secret-file or WEFT_SECRET, or unset the \

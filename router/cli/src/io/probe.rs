@@ -42,6 +42,7 @@ pub(crate) fn connect(address: IpAddr) -> io::Result<()> {
 }
 
 /// Whether a SYN gets any answer. A reset shows just as well that TCP passes in both directions.
+/// Every error but a timeout counts as an answer.
 pub(crate) fn answers_tcp(address: IpAddr) -> bool {
     match TcpStream::connect_timeout(&(address, PORT).into(), TCP_TIMEOUT) {
         Ok(_) => true,

@@ -114,7 +114,8 @@ impl Pinger {
             flags,
             SockProtocol::Icmp,
         )?;
-        // With the ID of an earlier run, conntrack would apply the NAT of that time.
+        // The echo ID comes from the pid, so that it differs between runs. A reused ID could match
+        // an old conntrack entry, whose NAT would apply instead of the current rules.
         let [.., high, low] = std::process::id().to_be_bytes();
         Ok(Self {
             socket,

@@ -38,7 +38,8 @@ impl Invocation {
         })
     }
 
-    /// Validates all settings, and only then applies the log filter.
+    /// Validates all settings, and only then applies the log filter. The router applies the other
+    /// reloadable settings from the result. `secret` is the value of `WEFT_SECRET`.
     pub(super) fn reload(
         &self,
         secret: Option<String>,
@@ -53,6 +54,7 @@ impl Invocation {
         };
         check_rereadable(flags.secret_file.as_deref())?;
         let (config, filter) = super::config(*flags, args.socket, secret)?;
+        // A router that has had a secret must not lose it merely because the setting is missing.
         protection::check(&config)?;
 
         let before = self.values(&self.file)?;

@@ -90,7 +90,8 @@ async function poll() {
     show(chosen());
     details();
   }
-  // The status of a large cluster takes longer, and must not keep the router busy.
+  // The status of a large cluster takes longer, and must not keep the router busy. So the pause is
+  // ten times as long as the poll took, between 1 and 10 seconds.
   const elapsed = performance.now() - start;
   setTimeout(poll, Math.max(INTERVAL, 10 * Math.min(INTERVAL, elapsed)));
 }

@@ -32,7 +32,8 @@ export function rate(name) {
 export const isBusy = (name) =>
   rate(name) > (name === me().name ? IDLE_FASTPATH * peers.length : IDLE);
 export const containers = (name) => containersByPeer[name] ?? [];
-// The server appends the reason in parentheses.
+// Whether a container gets no new clients. Its text then ends with the reason in parentheses
+// (`containers` in server.rs).
 export const isOutOfRotation = (container) => container.endsWith(")");
 export const sortedContainers = (name) =>
   containers(name).toSorted(
@@ -67,7 +68,8 @@ const vipRow = (name) => ["VIPs", vips(name).length && list(vips(name).map(([, w
 // Stores a response from the server.
 export function take(answer) {
   ({ status, fastpath } = answer);
-  // A failed connection has led back to this router.
+  // Dialled addresses without a peer are shown as hosts. The state "failed" is left out, because it
+  // means that the address is this router's own.
   const targets = status.connections.filter(
     (one) => !one.peer && one.error && one.state !== "failed",
   );

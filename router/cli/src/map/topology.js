@@ -173,6 +173,7 @@ function refresh(button) {
   // Where room is short, the text wraps, but not inside a figure such as "0.4 ms".
   fill(words, parts.join("\u00a0· ").replace(/(?<=\d) (?=ms|.?B\/s)|(?<=VIP) /g, "\u00a0"));
   const isCompact = button.closest(".compact, .tiles");
+  // How many containers the card lists: fewer where more cards share the screen.
   const limit = isRing() ? 24 : peer && peers.length > 8 ? 3 : 12;
   fill(boxes, ...containerBoxes(button.dataset.name, isCompact, limit));
   button.setAttribute(
@@ -204,7 +205,7 @@ export function draw(chosen) {
   );
   // A path that stays keeps its element.
   const old = new Map([...lines.children].map((path) => [path.id, path]));
-  // The last line is on top.
+  // SVG paints later elements on top: the selected path, above broken paths, above the rest.
   const order = (segment) =>
     segment.names.has(chosen) ? 3 : ["apart", "none"].indexOf(segment.kind) + 1;
   const visible = segments().filter(
@@ -216,6 +217,7 @@ export function draw(chosen) {
 
   const paths = visible.map(({ id, from, to, kind, names }) => {
     const path = old.get(id) ?? document.createElementNS(lines.namespaceURI, "path");
+    // Traffic in multiples of the idle rate. Each factor of ten widens the line by a pixel.
     const busy = [...names].reduce((sum, name) => sum + rate(name), 0) / IDLE;
     path.id = id;
     path.setAttribute("class", names.has(chosen) ? `${kind} on` : kind);

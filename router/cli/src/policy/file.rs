@@ -30,8 +30,8 @@ pub(super) fn to_yaml(document: &Value) -> anyhow::Result<String> {
 fn parse(text: &str, namespace: Option<&str>) -> anyhow::Result<Manifest> {
     let documents = documents(text)?;
     let manifest = Manifest::read(&documents, namespace)?;
-    // A generator that fails prints nothing, and that must not pass for the export of a cluster
-    // without policies.
+    // Input without policies is an error, because a failed command in a pipe produces just that.
+    // The exception is the exact output of `weft policy export` for a cluster that has none.
     anyhow::ensure!(
         !manifest.policies.is_empty() || documents == [Manifest::export(&[])],
         "contains no NetworkPolicy of networking.k8s.io/v1; `weft policy remove` deletes policies"

@@ -17,8 +17,8 @@ use crate::{Context, error::CliError};
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a member may take to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long `weft init` waits for a majority of its peers. After that, the host that completes it
-/// founds the cluster.
+/// How long `weft init` waits for a majority of its peers. After that, the command stops waiting,
+/// and the host that later completes the majority founds the cluster.
 const ELECTION_TIMEOUT_MS: u64 = 60_000;
 /// The interval between status polls.
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -49,11 +49,11 @@ pub(super) fn wait(
     }
 }
 
-/// Checks that the router runs and has bound its ports. One that has run on the host before also
-/// starts without them.
+/// Checks that the router runs and has bound its ports. A successful start does not prove that,
+/// because only a first launch fails on a port in use.
 pub(super) fn check_ports(context: &Context<'_>) -> Result<(), CliError> {
-    // These problems come with the reconciler's first report, which precedes its answer to any
-    // call.
+    // `Plan` is only a barrier. The reconciler answers it after its first report, which is what
+    // puts unbound ports into the status.
     context.call(&Request::Plan)?;
     let mut problems = status(context)?.problems;
     crate::ports::name_holders(&mut problems);
@@ -98,6 +98,7 @@ pub(super) fn found(context: &Context<'_>, plan: &Plan) -> Result<Answer, CliErr
         }
     }
 
+    // The given secret has no key in common with the host's former one, so a peer must accept it.
     if plan.offer == Offer::Unrelated {
         let status = wait(context, ANSWER_TIMEOUT, is_connected)?;
         if !is_connected(&status) {
@@ -140,8 +141,9 @@ pub(super) fn is_connected(status: &Status) -> bool {
             .any(|connection| connection.state == ConnectionState::Established)
 }
 
-/// Waits until an admin has authorized the router, unless none is reachable. Fails if it has
-/// decided otherwise.
+/// Waits until an admin has authorized the router, unless none is reachable. Fails if the router is
+/// rejected. A timeout is no error, because an admin can still authorize it until the token
+/// expires.
 fn await_admin(context: &Context<'_>, token: &JoinToken) -> Result<(), CliError> {
     let deadline = clock::now() + ANSWER_TIMEOUT;
     let request = Request::Join {

@@ -3,9 +3,9 @@
 //! A path is listed before it is created, and only if it did not exist. So a failed call and
 //! `weft uninstall` remove exactly what Weft has added, even after an interruption.
 //!
-//! A file that is replaced or retired stays as `.NAME.old` until the router runs with the new one.
-//! If that exists when a command begins, an earlier one was interrupted, and the router may still
-//! need its restart.
+//! A file that is replaced or removed (*retired*) stays as `.NAME.old` until the router runs with
+//! the new one. If that exists when a command begins, an earlier one was interrupted, and the
+//! router may still need its restart.
 
 use std::fs::{self, File, OpenOptions, Permissions, TryLockError};
 use std::io::{self, ErrorKind, Read};
@@ -16,8 +16,8 @@ use anyhow::{Context as _, Result, bail, ensure};
 
 /// The name of the list, which has one path per line.
 const LIST: &str = "installed";
-/// The name of the lock file, which exists while a command runs. Any user could lock the directory
-/// itself.
+/// The name of the lock file, which exists while a command runs. The directory itself is not the
+/// lock, because any user could hold that and block these commands.
 const LOCK: &str = "installed.lock";
 
 /// The files and directories that Weft has created. Holding it locks the config directory.
@@ -149,7 +149,7 @@ impl Installed {
         }
     }
 
-    /// Takes the changes back. That needs no free space.
+    /// Takes the changes back. It only renames and removes files, so it also works on a full disk.
     pub(super) fn restore(&mut self) -> Result<()> {
         while let Some((path, undo)) = self.changed.pop() {
             match undo {
@@ -241,7 +241,8 @@ fn lock(path: &Path) -> Result<File> {
         Err(TryLockError::WouldBlock) => bail!(BUSY),
         Err(TryLockError::Error(error)) => bail!("cannot lock {shown}: {error}"),
     }
-    // The previous holder removes the file before it unlocks it.
+    // The previous holder removes the file before it unlocks it. A lock on that unlinked file would
+    // not exclude a command that creates a new one.
     ensure!(file.metadata()?.nlink() > 0, BUSY);
     Ok(file)
 }

@@ -55,8 +55,8 @@ impl Host {
         Ok((Self::read(given)?, installed))
     }
 
-    /// Whether this is the router of the host. One with another config file gets no binaries, units
-    /// or Docker plugin.
+    /// Whether the config file is the default one, that of the host's main router. A router with
+    /// another config file gets no binaries, units or Docker plugin.
     pub(super) fn is_default(&self) -> bool {
         self.path == Path::new(config_file::DEFAULT_PATH)
     }
@@ -125,6 +125,7 @@ impl Host {
             Ok(Response::Settings(launched)) => launched,
             Ok(_) => return Err(CliError::Unexpected),
             Err(error) if error.code == ErrorCode::NoRouter => return Self::read(config),
+            // An older router rejects the verb as unknown.
             Err(error) if error.code == ErrorCode::Usage => return Self::of_older_router(config),
             Err(error) => return Err(error.into()),
         };
@@ -157,6 +158,7 @@ impl Host {
         Ok(host)
     }
 
+    /// Fails if the router is *managed*: launched by `weft-kube` in the Kubernetes DaemonSet.
     pub(super) fn check_is_unmanaged(&self) -> anyhow::Result<()> {
         ensure!(
             self.setting("managed") != Some("true"),
@@ -165,7 +167,8 @@ impl Host {
         Ok(())
     }
 
-    /// Saves what only the running router has, so that a failed change can go back to it.
+    /// Writes the flags and the `WEFT_SECRET` of a router that was launched by hand to files. They
+    /// are committed at once, because a rollback restarts the router from these files.
     pub(super) fn save_flags(&mut self, installed: &mut Installed) -> anyhow::Result<()> {
         let file = self.writable_secret_file();
         if let Some(secret) = &self.secret {

@@ -1,5 +1,10 @@
 //! Decides what `weft init` and `weft join` write to the config file and the secret file, before
 //! anything is changed.
+//!
+//! A keyring holds the current cluster key and, during a rotation, the previous one. An admin has
+//! them as secrets, and a member only as public keys. `OPEN` is the well-known key of a cluster
+//! without encryption. `secrets.rs` compares the *offered* keys, of a token or a flag, with the
+//! host's own.
 
 use std::fs;
 use std::path::PathBuf;
@@ -17,8 +22,8 @@ use super::token::JoinToken;
 use super::{Host, NONE};
 use crate::secret;
 
-/// The settings that a member keeps, because its state, its containers or its plugins depend on
-/// them.
+/// The settings that cannot change once a host is set up, because its state, its containers or its
+/// plugins depend on them.
 const PERMANENT: [&str; 3] = ["bridge", "socket", "state-dir"];
 /// What to do about a token whose secret the cluster has replaced.
 pub(super) const STALE_TOKEN: &str =
@@ -36,7 +41,8 @@ pub(super) struct History {
 pub(super) struct Plan {
     /// Whether neither the config file nor a state shows that the host is set up.
     pub(super) is_first: bool,
-    /// Whether the router starts without state.
+    /// Whether the router starts without state. Unlike `is_first`, this also holds for a host that
+    /// has lost its state, but still has a cluster ID in its config file.
     pub(super) is_new: bool,
     /// Whether this call has generated the cluster ID, and founds the cluster.
     pub(super) founds: bool,
@@ -51,7 +57,7 @@ pub(super) struct Plan {
     /// How the given keys relate to those of the host. An unrelated one stays only if a peer
     /// accepts it.
     pub(super) offer: Offer,
-    /// The token's addresses, unless the user has named peers.
+    /// The peer addresses in the token, for the first contact; empty if the user has named peers.
     pub(super) hints: Vec<String>,
 }
 
@@ -132,8 +138,8 @@ impl Plan {
                 file.display()
             );
         }
-        // A secret that exists already may be a backup, and a second cluster could never join the
-        // first.
+        // A secret that this command has not generated may be that of an existing cluster. Founding
+        // a second one by accident is costly, because clusters cannot be merged.
         ensure!(
             !founds || own.or(offered).is_none() || keyring == Keyring::OPEN,
             "a cluster may already use this secret: to return to it, add the address of any of its \
@@ -210,7 +216,9 @@ impl Plan {
 }
 
 impl History {
-    /// Whether the router has moved on from this key, and its peers with it.
+    /// Whether a rotation has retired this key: it has signed membership decisions, but is no
+    /// longer among the router's keys. That counts only while a peer is connected, which shows that
+    /// the router's present keys work.
     fn has_retired(&self, key: ClusterKey) -> bool {
         let key = key.public_key();
         let was_in_use = |state: &State| {

@@ -68,8 +68,8 @@ pub(super) fn remove_networks(installed: &Installed) -> Result<Vec<String>> {
     for network in networks()?.lines() {
         let filter = format!("--filter=network={network}");
         for container in podman(&["ps", "--all", "--quiet", &filter])?.lines() {
-            // This fails for the members of a pod. `network rm` names a container that is still
-            // connected.
+            // The error is ignored, because this fails for the members of a pod. If a container
+            // stays connected, `network rm` fails and names it.
             let _ = podman(&["network", "disconnect", "--force", network, container]);
         }
         podman(&["network", "rm", network])?;
@@ -83,8 +83,8 @@ fn networks() -> Result<String> {
     podman(&["network", "ls", "--quiet", "--filter=driver=weft"])
 }
 
-/// Runs this host's Podman, whatever connection the user has selected. It would wait for its locks
-/// without a limit.
+/// Runs this host's Podman, whatever connection the user has selected. It runs under `timeout`,
+/// because Podman waits for its locks without a limit.
 fn podman(words: &[&str]) -> Result<String> {
     let mut argv = vec!["timeout", "--kill-after=10", "90"];
     argv.extend(["podman", "--remote=false"]);

@@ -58,8 +58,8 @@ impl<'a> Rollout<'a> {
             service.check_ports_are_free()?;
         }
 
-        // Sessions outlast a reload, so only a restart shows whether the peers accept an unrelated
-        // secret.
+        // Sessions outlast a reload, so only a restart shows whether the peers accept a secret that
+        // has no key in common with the former one.
         let must_restart = has_new_build
             || has_new_config
             || plan.offer == Offer::Unrelated
@@ -76,7 +76,7 @@ impl<'a> Rollout<'a> {
             self.action = Some(Action::Reload);
             service.reload_router()?;
         } else {
-            // This enables a service that was only started.
+            // The router runs already, so this only enables its unit at boot, in case it is not.
             service.start_router(installed)?;
         }
 
@@ -88,7 +88,8 @@ impl<'a> Rollout<'a> {
         Ok(())
     }
 
-    /// Takes a failed change of a member back. Returns how the host is now, for the error message.
+    /// Undoes a failed change on a host that was already set up. Returns how the host is now, for
+    /// the error message.
     pub(super) fn roll_back(&self, installed: &mut Installed) -> Result<&'static str> {
         let has_changed = installed.changed().next().is_some();
         if !has_changed && !matches!(self.action, Some(Action::Restart)) {

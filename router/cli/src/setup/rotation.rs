@@ -33,8 +33,8 @@ fn rotation(status: &Status) -> Option<&Problem> {
         .find(|problem| problem.code == Code::RotationUnfinished)
 }
 
-/// Puts a new secret above the key in use. That needs no old secret, so it also replaces a lost
-/// one.
+/// Makes a new secret the current key, and keeps the key in use as the previous one, which is
+/// accepted until `retire`. That needs no old secret, so it also replaces a lost one.
 pub(crate) fn rotate(context: &mut Context<'_>) -> Result<ExitCode, CliError> {
     let is_started = |status: &Status| status.peer.role == Role::Admin && status.rotating;
     let status = peer::status(context)?;
@@ -116,6 +116,8 @@ fn edit(
     let (configured, mut installed) = Host::lock(context.config.as_deref())?;
     let host = Host::running(context)?;
     host.check_is_unmanaged()?;
+    // Turning encryption on changes `secret-file` in the config file (`configured`). That has no
+    // effect if the running router (`host`) has `none` from a flag instead.
     let is_off = host.secret_file() == Path::new(NONE);
     if host.setting("secret-file").is_none()
         || (is_off && configured.setting("secret-file").is_none())

@@ -4,6 +4,9 @@
 //!  old ──► new, old ──► new        the secret file during a rotation
 //! ```
 //! A host only moves to the right, so an old token never brings a retired secret back.
+//!
+//! A key is either a secret (on an admin) or only its public half (on a member), so keys are
+//! compared by their public halves.
 
 use weft_gossip::{ClusterKey, Keyring};
 

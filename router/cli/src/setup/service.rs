@@ -3,6 +3,9 @@
 //!
 //! A detached process has no pid file. It is identified by the socket that it listens on, so a
 //! reused pid is never signalled.
+//!
+//! Weft comes as a distribution *package*, which owns its files, or as a release *archive*, whose
+//! binaries this module copies to `/usr/local/bin`.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Read as _, Seek as _, SeekFrom};
@@ -141,7 +144,8 @@ impl Service {
         Ok(is_changed)
     }
 
-    /// Returns the service as it runs now; `None` if the router is stopped.
+    /// Returns the service as it runs now; `None` if the router is stopped. A rollback restarts
+    /// this one, whose binaries may be in another directory than the new ones.
     pub(super) fn running(&self) -> Option<Self> {
         let binary = running_binary(ROUTER, &self.socket).and_then(|link| fs::read_link(link).ok());
         if self.is_default {
@@ -191,8 +195,8 @@ impl Service {
             .is_some_and(|running| installed.exists() && !have_same_content(&running, &installed))
     }
 
-    /// Asks the installed binary whether it accepts the config and the state, so that a refusal
-    /// costs no traffic.
+    /// Asks the installed binary whether it accepts the config and the state, so that a working
+    /// router is not stopped for one that would refuse to start.
     pub(super) fn check(&self) -> Result<()> {
         let mut check = self.launch();
         let output = as_service(&mut check)
@@ -208,13 +212,14 @@ impl Service {
         Ok(())
     }
 
-    /// Checks the ports before a first launch, which would fail without the privileges to name
-    /// their holder.
+    /// Checks the ports before a first launch. The router would fail on a port in use too, but
+    /// lacks the privileges to name the process that holds it.
     pub(super) fn check_ports_are_free(&self) -> Result<()> {
         // The router itself reports an invalid configuration.
         let Ok(config) = launch::configured(Some(&self.config)) else {
             return Ok(());
         };
+        // A trial bind decides whether a port is taken. `in_use` reads `/proc` to name the holder.
         if TakenPorts::find(&config) != TakenPorts::default()
             && let Some(port) = ports::in_use(&config).first()
         {
@@ -269,7 +274,8 @@ impl Service {
         }
     }
 
-    /// Whether systemd controls the process, which a person may also have launched.
+    /// Whether systemd controls the process, which a person may also have launched. If no process
+    /// is found, the unit is assumed wherever systemd is used.
     fn is_unit(&self, name: &str, socket: &Path) -> bool {
         let cgroups = listener(name, socket)
             .ok()
@@ -468,7 +474,8 @@ fn terminate(name: &str, socket: &Path) -> Result<()> {
         return Ok(());
     };
     kill(pid, Signal::SIGTERM).with_context(|| format!("cannot stop {name} (pid {pid})"))?;
-    // The socket closes before the locks are released. A process that has exited has no executable.
+    // Wait for the process, because its socket closes before it releases its locks. The `exe` link
+    // is gone once it has exited, even while it is a zombie.
     let has_exited = wait(|| fs::read_link(format!("/proc/{pid}/exe")).is_err());
     ensure!(has_exited, "{name} (pid {pid}) does not stop");
     Ok(())

@@ -153,8 +153,8 @@ pub(super) fn install(bin: &Path, installed: &mut Installed) -> Result<bool> {
 
 /// Makes systemd read the units again.
 pub(super) fn read_units() -> Result<()> {
-    // A unit that has moved between the package and an archive leaves a dangling link, which
-    // `enable` would keep.
+    // A unit that has moved between the package's directory and `/etc` leaves a dangling link,
+    // which `enable` would keep.
     for (name, link) in LINKS {
         if Path::new(link).is_symlink() && !Path::new(link).exists() && has_unit(name) {
             run(&["systemctl", "reenable", name])?;
@@ -166,7 +166,8 @@ pub(super) fn read_units() -> Result<()> {
 /// Removes all that was installed, and the user if [`install`] has created it.
 pub(super) fn uninstall(installed: Installed) -> Result<()> {
     if installed.contains(Path::new(SYSUSERS)) && has_user() {
-        // The service has given this file to its group, whose ID becomes free.
+        // `weft.tmpfiles` has given this lock of iptables to the group `weft`. Return it to root,
+        // because the group's ID may be reused.
         let _ = std::os::unix::fs::chown("/run/xtables.lock", None, Some(0));
         run(&["userdel", USER])?;
         // Most systems have removed the group with its user.

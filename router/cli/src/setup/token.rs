@@ -20,7 +20,8 @@ use crate::args::NewToken;
 use crate::config_file::ConfigFile;
 use crate::{Context, error::CliError, output::Output, peer};
 
-/// The settings that must be the same on every host, with their defaults.
+/// The settings that must be the same on every host, with their defaults. A token omits what its
+/// issuer has not set, so these must equal the defaults of `weft launch`.
 const FIXED: [(&str, &str); 3] = [
     ("range", "10.32.0.0/12"),
     ("ipv6-prefix", NONE),
@@ -170,6 +171,7 @@ impl JoinToken {
         })
     }
 
+    /// Returns the token's ID and validity. `keys` is never empty: decoding rejects that.
     fn terms(&self) -> TokenTerms {
         self.keys[0].terms()
     }
@@ -231,7 +233,8 @@ impl JoinToken {
     }
 
     /// Adds the shared settings to the `flags` of a host whose config file is `file`. Returns the
-    /// addresses for the first contact, unless the flags name peers.
+    /// addresses for the first contact, unless the flags name peers. `is_member` says whether the
+    /// host is already set up, whatever its role.
     pub(super) fn complete(
         &self,
         flags: &mut Settings,

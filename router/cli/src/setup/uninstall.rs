@@ -49,6 +49,8 @@ pub(crate) fn run(
         ))));
     }
 
+    // `confirm` warns the last admin only if the router runs. Otherwise the secret file shows the
+    // role, and an unreadable one only costs this warning.
     let key = host.keyring().ok().flatten().map(|keyring| keyring.current);
     if !is_running && key.is_some_and(|key| key != ClusterKey::OPEN && secrets::is_secret(key)) {
         context.output.error(
@@ -103,8 +105,9 @@ pub(crate) fn run(
     context.show(Response::Done(lines))
 }
 
-/// Removes the Docker networks that exist because of Weft. If the router `needs_heir`, no container
-/// is disconnected while it could still refuse to leave.
+/// Removes the Docker networks that exist because of Weft. `needs_heir` means that the router will
+/// refuse to leave unless a peer can inherit its addresses. That is checked first, so that a
+/// refusal leaves the containers connected.
 fn remove_networks(
     context: &Context<'_>,
     docker: &Docker,

@@ -10,13 +10,14 @@ use crate::table::Table;
 
 /// The most hosts that one line names.
 const NAMED: usize = 3;
-/// The most problems of this host, and commands of each, in a brief overview.
+/// The most problems of this host, and commands of each, in the shortened overview of a large
+/// cluster.
 const BRIEF: usize = 2;
 /// The most lines for the problems of peers.
 const CODE_LINES: usize = 5;
 
-/// Says why a rollout must not go on; `None` if it may. A router that does not answer may have any
-/// error.
+/// Says why `weft status --wait` must keep waiting; `None` if the cluster is healthy. An
+/// unreachable peer counts, because its errors are unknown.
 pub(super) fn obstacle(status: &Status) -> Option<String> {
     if let Some(problem) = status.problems.iter().find(|problem| problem.is_error()) {
         return Some(format!("{} has {}", status.peer.nickname, problem.code));
@@ -54,6 +55,7 @@ pub(super) fn is_lost(peer: &Peer) -> bool {
 pub(super) fn worst_problems(all: &[Problem]) -> String {
     let mut shown = all.to_vec();
     shown.sort_by_key(|problem| Reverse(problem.severity));
+    // The router orders problems by code and the sort is stable, so repeats are adjacent.
     shown.dedup_by_key(|problem| problem.code);
     shown.truncate(BRIEF);
     for problem in &mut shown {

@@ -14,7 +14,8 @@ use super::{OUTSIDE, is_denied, join};
 use crate::io::probe;
 use crate::io::temp_container::Pinger;
 
-/// The most containers that are tried. One alone may have a firewall of its own.
+/// The most containers that are tried. One failure proves little, because that container may have a
+/// firewall of its own.
 const CONTAINER_LIMIT: usize = 3;
 
 /// Pings `target` from a Docker container. Returns `None` if there is none, or if the host gets no

@@ -1,7 +1,8 @@
-//! Finds the ports that Docker publishes in vain.
+//! Finds the ports that Docker publishes, but whose traffic does not reach the server.
 //!
-//! Docker forwards a published port to the container's interface on `docker_gwbridge`. The host
-//! name resolves to its address on Weft, so a server that listens on that name gets nothing.
+//! Docker forwards a published port to the container's interface on `docker_gwbridge`. The
+//! container's host name resolves to its address on Weft, so a server that listens on that name
+//! gets nothing.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};

@@ -1,4 +1,4 @@
-//! Converts the join token to and from its message.
+//! Converts the join token to and from its Protocol Buffers message.
 
 use std::net::SocketAddr;
 
@@ -9,6 +9,7 @@ use weft_schema::token::{self as wire, SecretKind};
 use super::{Contact, FIXED, JoinToken};
 use crate::setup::settings::Settings;
 
+/// Whether a setting must be the same on every host.
 fn is_fixed(key: &str) -> bool {
     FIXED.iter().any(|(fixed, _)| *fixed == key)
 }
@@ -71,7 +72,7 @@ impl Schema for JoinToken {
             }
             settings.set_list(&setting.key, setting.words);
         }
-        // A peer of an unknown kind is only one address less to try.
+        // An address that this version cannot read is skipped, because the others may suffice.
         let peer = |peer: wire::Peer| {
             Some(Contact {
                 address: SocketAddr::from_wire(peer.address).ok()?,
