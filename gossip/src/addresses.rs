@@ -19,7 +19,8 @@ pub use cost::is_private;
 pub(crate) use cost::{Cost, LocalNics};
 pub(crate) use observed::Observations;
 
-/// The most addresses of each origin that are read from a record.
+/// The most `local`, `nics` and `observed` addresses that are read from a record. Each one is a
+/// dial candidate, so these bound the dials that one record can cause.
 pub(crate) const LOCAL_LIMIT: usize = 16;
 pub(crate) const NIC_LIMIT: usize = 8;
 const OBSERVED_LIMIT: usize = 4;
@@ -31,7 +32,8 @@ pub struct Nic {
     pub address: IpNet,
     /// Whether the interface is that of a VPN or another tunnel.
     pub is_tunnel: bool,
-    /// Whether the operator allows unencrypted frames on this network, and so has chosen it.
+    /// Whether the operator allows unencrypted frames on this network. Paths on such a network are
+    /// preferred to all others (`cost.rs`).
     pub is_trusted: bool,
 }
 

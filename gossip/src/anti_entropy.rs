@@ -1,8 +1,8 @@
 //! Anti-entropy: routers periodically compare their state to recover missed updates.
 //!
 //! About every ten seconds, and right after a session starts, a router sends its hashes to one
-//! peer. If the peer's directory differs, it replies with a summary, and the router fetches the
-//! newer records in batches:
+//! peer. If the peer's directory (its copy of all routers' records) differs, it replies with a
+//! summary of their versions, and the router fetches the newer records in batches:
 //!
 //! ```text
 //!  Compare ──►   ◄── Summary   Want ──►   ◄── Entries   Want ──►   ◄── Entries  …
@@ -10,6 +10,9 @@
 //!
 //! A router runs one exchange at a time, which limits the number of summaries sent when many
 //! sessions start together.
+//!
+//! Cluster entries and the admins' membership decisions have no summary. If their hash differs, the
+//! peer sends all of them.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -155,7 +158,7 @@ impl AntiEntropy {
             }
             Message::Want(names) => send_records(directory, &names, from.connection, connections),
             Message::Synced(theirs) if theirs != ours => self.prefer(from.peer, now),
-            // These belong to the start of a session.
+            // These are valid only at the start of a session, so here they count as malformed.
             Message::Introduction(_) | Message::Refused(_) => {
                 connections.reports.counters.unreadable += 1
             }
@@ -196,8 +199,8 @@ impl AntiEntropy {
     }
 
     /// Notes that messages to or from `peer` may be lost. An exchange with it starts again at once,
-    /// with another peer if it has no session left. A starting router would not wait for
-    /// [`ANSWER_TIMEOUT`], but go on with its saved state.
+    /// with another peer if it has no session left. Waiting for [`ANSWER_TIMEOUT`] would be too
+    /// slow for a starting router, which goes on with its saved state after 2 s (`startup.rs`).
     pub(crate) fn interrupt(&mut self, peer: PeerName, now: Instant) {
         if let Some(exchange) = &mut self.exchange
             && exchange.peer == peer
@@ -395,6 +398,7 @@ pub(crate) fn send_records(
 ) {
     let mut entries = Vec::new();
     let mut size = 0;
+    // An honest peer asks for no more than one batch.
     for name in names.iter().take(BATCH) {
         let Some(entry) = directory.entry(*name) else {
             continue;

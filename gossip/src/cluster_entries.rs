@@ -39,7 +39,8 @@ use checkpoint::{Checkpoint, CheckpointId};
 /// Maximum total size of the cluster entries, in bytes. With their checkpoint, they fit into one
 /// message.
 const SIZE_LIMIT: usize = 6 << 20;
-/// No count of honest changes reaches this value, so a version from here on has been forged.
+/// Counting changes never reaches this value, so a holder of the secret has made up any version
+/// from here on. Such entries are accepted, but do not advance the Lamport clock (`local.rs`).
 const FORGED: u64 = 1 << 62;
 
 /// Cluster entries as a router sends and saves them. The default is the state of a new router.
@@ -50,7 +51,7 @@ pub struct EntryBatch {
     checkpoint: Option<Checkpoint>,
     /// Whether these are all of the sender's entries, or only a change.
     is_complete: bool,
-    /// The stage of the router that has sent or saved the entries.
+    /// The start-up stage (`startup.rs`) of the router that has sent or saved the entries.
     stage: Stage,
     entries: Vec<ClusterEntry>,
 }
@@ -169,7 +170,8 @@ impl ClusterEntries {
             .position(|authority| Some(&authority.key) == self.keys.last())
     }
 
-    /// Whether the entries were collected under a key that this router no longer has.
+    /// Whether the base has left the keyring, so that the entries wait for an admin to sign them
+    /// with a trusted key.
     pub(crate) fn is_inherited(&self) -> bool {
         self.base().is_none()
     }
@@ -180,7 +182,8 @@ impl ClusterEntries {
         self.keys.iter().any(|key| self.trusts(key))
     }
 
-    /// The trusted keys, the current one first.
+    /// The trusted keys, from the current one back to the base. If the base has left the keyring,
+    /// all keys in it are trusted.
     pub(crate) fn authorities(&self) -> &[Authority] {
         self.base()
             .map_or(&self.keyring, |base| &self.keyring[..=base])
@@ -311,7 +314,8 @@ impl ClusterEntries {
             .any(|authority| authority.key == *key)
     }
 
-    /// Whether a signature for `cluster` counts here. `None` dates from before the founding.
+    /// Whether a signature for `cluster` counts here. `None` marks one that was made before the
+    /// cluster had an ID, and counts in any cluster.
     fn is_for_us(&self, cluster: Option<ClusterId>) -> bool {
         cluster.is_none() || cluster == self.cluster
     }
@@ -323,7 +327,8 @@ impl ClusterEntries {
 
     /// The hash that anti-entropy compares.
     pub(crate) fn hash(&self) -> u128 {
-        // Replicas with equal entries must still exchange snapshots if their generations differ.
+        // Replicas with equal entries must still exchange snapshots if they differ in the state
+        // that `Self::generation` describes.
         let stage = (self.stage.has_entries(), self.is_founded(self.stage));
         let generation = (self.checkpoint_id(), self.is_inherited(), stage);
         self.hash ^ codec::hash(&codec::encode(&generation))
@@ -355,8 +360,9 @@ impl ClusterEntries {
             self.note(Evidence::PeerEntries {
                 is_founded: self.is_founded(batch.stage),
             });
-            // A base that was replaced without a rotation was a wrong key. Once all entries have
-            // trusted signatures, none is left to adopt, so the router takes the peer's base.
+            // If the secret was replaced in one step, the old base is taken for a misconfiguration.
+            // Once all entries have trusted signatures, none needs a new one, so the router takes
+            // the peer's base without a checkpoint.
             if self.is_inherited()
                 && !self.had_overlap()
                 && self.in_force().all(|entry| self.is_trusted(entry))
@@ -453,6 +459,7 @@ impl ClusterEntries {
         }
     }
 
+    /// Stores an entry without any check, and keeps `hash` and `size` in step.
     fn keep(&mut self, entry: ClusterEntry) {
         self.hash ^= entry.hash();
         self.size += entry.size();

@@ -8,6 +8,10 @@
 //! **A new boot ID under a known identity** means a restarted router or a cloned machine. The new
 //! connection is held while the old session is pinged. If the old session answers, the new one is
 //! refused as a clone. Otherwise the new one replaces it.
+//!
+//! A session is *open* once the peer is accepted, and *established* once the record of the peer's
+//! current run is stored too. The application hears only of established ones. Of several sessions
+//! with a peer, the *active* one carries the gossip.
 
 mod accept_limiter;
 mod clones;
@@ -45,7 +49,8 @@ use connector::{HANDSHAKE_TIMEOUT, PendingConnection};
 /// updates.
 const SLOW_AT: usize = 512 << 10;
 /// Low watermark, in bytes, below which updates resume. It must exceed
-/// [`crate::WRITE_REPORT_BYTES`].
+/// [`crate::WRITE_REPORT_BYTES`], because up to that many written bytes go unreported and still
+/// count as queued.
 const DRAINED_AT: usize = 64 << 10;
 
 /// Identifies a session: the remote peer, and the connection on which to reply.
@@ -71,7 +76,8 @@ pub(crate) enum Event {
     Observed(PeerName, IpAddr),
     /// A refusal has come with this decision, whose signature is not checked yet.
     Revocation(Box<SignedDecision>),
-    /// The router with this Noise key has refused this one as a clone. It may be no member.
+    /// The router with this Noise key has refused this one as a clone. The mesh must still check
+    /// that it is a member (`Mesh::called_clone`).
     CalledClone([u8; 32]),
     /// The first session with this peer has been established.
     Gained(PeerName),
@@ -465,7 +471,8 @@ impl Connections {
             .filter_map(|older| Some(self.links.get(older)?.liveness.timeout()))
             .max()
             .unwrap_or(VERIFY_TIMEOUT);
-        // The hold must outlast the pings, because it ends in a refusal.
+        // The hold must outlast the pings: a connection that is still held at `until` is refused as
+        // a clone.
         let until = now + ping_timeout + VERIFY_TIMEOUT;
         self.connector.hold(id, who, until);
 
@@ -511,7 +518,8 @@ impl Connections {
         self.connector.set_alone(false);
         self.compare_with_active(handle, who.path.replaces_broken, now);
 
-        // A peer that names its own address could proxy the sessions of other routers.
+        // Ignore a report of our local address, which shows no NAT, and one of the peer's own
+        // address: if we advertised that, other routers would dial us through this peer.
         let events = &mut self.reports.events;
         if let Some(seen) = who.path.observed
             && Some(seen) != path.local

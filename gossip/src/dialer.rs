@@ -59,13 +59,15 @@ impl Key {
 /// The dial state of one address.
 #[derive(Debug, Default)]
 pub(crate) struct Candidate {
-    /// Whether the target comes from a token, and not from the operator.
+    /// Whether the target is a *hint*: an address that comes from a join token, and not from the
+    /// operator.
     pub(crate) is_hint: bool,
     /// The estimate for an address of a peer, until a session there shows the real cost.
     cost: Cost,
     /// Whether it has been dialled since this host's addresses last changed.
     was_dialled: bool,
-    /// Until when no session moves here, because no frames have passed, and for how long that was.
+    /// Set after this path has lost frames: until when it is not dialled as a better path, and the
+    /// length of that ban, from which the next one grows.
     avoided: Option<(Instant, Duration)>,
     /// The dial in progress.
     pub(crate) attempt: Option<ConnectionId>,
@@ -85,7 +87,7 @@ pub(crate) struct Candidate {
     /// Whether the last dial reached this router itself.
     pub(crate) ourselves: bool,
     /// Whether the peer at this target has left the mesh. The target is still dialled, because a
-    /// successor may be unable to dial this router, but nobody waits for it and its silence is not
+    /// new router at that address may be unable to dial this one. But its failures are not
     /// reported.
     pub(crate) is_vacant: bool,
     /// The number of handshakes that failed on a cluster secret mismatch. It selects the next
@@ -126,7 +128,7 @@ pub(crate) struct Dialer {
     /// The number of dials in progress.
     attempts: usize,
     pub(crate) window: Window,
-    /// Whether no dial may start.
+    /// Whether no dial may start, because the router is waiting for its join token.
     pub(crate) is_paused: bool,
     peers: BTreeMap<PeerName, peers::Peer>,
     /// Whether the router has yet to learn the address that its NAT gives it.
@@ -194,8 +196,9 @@ impl Dialer {
         }
     }
 
-    /// Dials the candidates again that have refused this router's former keys or credentials, or
-    /// are about to.
+    /// After a change of this router's keys or credentials, redials the candidates that have
+    /// refused the old ones. A dial in progress still uses those, so `failed` repeats it if it is
+    /// refused.
     pub(crate) fn retry_refused(&mut self, now: Instant) {
         for (key, candidate) in &mut self.candidates {
             if candidate.ourselves {

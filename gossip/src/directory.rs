@@ -6,8 +6,9 @@
 //!
 //! A removal is kept so that a stale record cannot resurrect the peer. It contains the last
 //! fingerprint that the removed peer signed, so it cannot apply to a future incarnation. The peer
-//! can rejoin by raising its incarnation. A removal also names the peer's heir. Of two removals of
-//! one incarnation, the one with the lower heir wins.
+//! can rejoin by raising its incarnation. A removal also names the peer's heir, the router that
+//! takes over its IPAM addresses. Of two removals of one incarnation, the one whose heir has the
+//! lower peer name wins, so that all routers agree.
 //!
 //! When there are too many removals, the oldest are evicted; sequence numbers make all routers
 //! evict the same ones. After an eviction, a host returning from a long outage may resurrect the
@@ -259,7 +260,8 @@ pub(crate) enum Merge {
     Refused,
 }
 
-/// A change of who belongs to the mesh, or of where a member is. Later variants matter more.
+/// A change of who belongs to the mesh, or of where a member is. Of several unreported changes,
+/// only the greatest in this order is kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MemberChange {
     /// A router is new, or advertises other addresses.
@@ -273,8 +275,8 @@ pub enum MemberChange {
 pub(crate) struct Directory {
     scheme: Scheme,
     entries: BTreeMap<PeerName, Entry>,
-    /// The last records of the routers that are no members now, but may be again. They are saved,
-    /// but not gossiped.
+    /// The last records of the routers that are no members now, but may be again with a new token
+    /// or secret (`mesh/members.rs`). They are saved, but not gossiped.
     pub(crate) suspended: BTreeMap<PeerName, Signed>,
     /// The peers that are gateways.
     gateways: BTreeSet<PeerName>,
@@ -342,7 +344,7 @@ impl Directory {
         }
     }
 
-    /// Stores an entry without verifying it.
+    /// Stores an entry without checking its signature, or that it is newer. Size limits apply.
     pub(crate) fn keep(&mut self, entry: Entry) -> Merge {
         let name = entry.name();
         let size = entry.size();
@@ -441,7 +443,8 @@ impl Directory {
         Some(self.suspended.entry(peer).or_insert(signed))
     }
 
-    /// Takes the record of a suspended peer back. Returns whether it has.
+    /// Moves a suspended record back into the directory. Returns false if there is none, or no
+    /// room.
     pub(crate) fn restore(&mut self, peer: PeerName) -> bool {
         let Some(signed) = self.suspended.get(&peer).cloned() else {
             return false;
@@ -544,7 +547,8 @@ impl Directory {
     }
 
     /// Loads the output of `encode`. Corrupt input is ignored entirely: anti-entropy restores the
-    /// entries.
+    /// entries. Signatures are not verified again. Suspended records load as ordinary ones, until
+    /// `Mesh::new` checks the membership of all.
     pub(crate) fn load(&mut self, bytes: &[u8]) {
         const LIMIT: usize = 4 * SIZE_LIMIT;
         let Some((checksum, body)) = bytes.split_first_chunk::<32>() else {

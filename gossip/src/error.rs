@@ -51,7 +51,7 @@ impl From<&str> for ConnectionError {
 }
 
 /// Why a router refuses another after their handshake. Both routers get the same value, and the
-/// remote one may have chosen its strings.
+/// remote one may have chosen its strings, so the messages truncate them.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// The router has dialled its own address.
@@ -66,10 +66,11 @@ pub enum Refusal {
     /// These two routers belong to different clusters. They are sorted by nickname.
     #[error("{0} and {1} belong to different clusters, which cannot be joined")]
     OtherCluster(Party, Party),
-    /// This router has neither the secret, nor an authorization, nor a ticket.
+    /// The named router has no proof of membership: neither the secret, nor an admin's
+    /// authorization, nor a join token's signature (`membership.rs`).
     #[error("the router {0} is not a member of the cluster")]
     NotAuthorized(PeerName),
-    /// An admin has locked this router out. The bytes are the signed decision, or empty.
+    /// An admin has revoked the named router. The bytes are the signed decision, or empty.
     #[error("the router {0} was removed from the cluster")]
     Revoked(PeerName, Vec<u8>),
     /// The router's token does not admit it.
@@ -97,7 +98,7 @@ pub struct Party {
     pub nickname: String,
     /// Its name.
     pub name: PeerName,
-    /// Whether it has no session with any router.
+    /// Whether it has no session with any router. If so, it is likely the one in the wrong cluster.
     pub is_alone: bool,
 }
 

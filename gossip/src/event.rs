@@ -133,8 +133,8 @@ pub enum Output {
     Joined { cluster: ClusterId },
     /// There is a new or changed record of this peer.
     RecordChanged { peer: PeerName },
-    /// The peer has left the mesh, was removed or is suspended, and its record is dropped. Also
-    /// reported for peers that this router never knew, which have no nickname.
+    /// The peer has left the mesh, was removed or is no longer admitted (suspended), and its record
+    /// is dropped. Also reported for peers that this router never knew, which have no nickname.
     Removed {
         peer: PeerName,
         nickname: Option<String>,

@@ -132,8 +132,8 @@ pub(crate) struct Introduction {
     /// The sender's site and, if it is a gateway, its QUIC port. Both are copied from its record.
     pub(crate) site: String,
     pub(crate) gateway: Option<u16>,
-    /// The sender's authorizations, one per CA key. The receiver may not have learned them by
-    /// gossip yet.
+    /// The admins' decisions that admit the sender (`membership.rs`), one per CA key. The receiver
+    /// may not have learned them by gossip yet.
     pub(crate) authorizations: Vec<SignedDecision>,
     pub(crate) credentials: Credentials,
     /// The sender's cluster; `None` until it has founded or joined one.
@@ -218,7 +218,8 @@ impl Introduction {
             .cluster_id
             .zip(other.cluster_id)
             .is_some_and(|(ours, theirs)| ours != theirs);
-        // A router of another cluster is often no member either, but the split is the cause.
+        // A router of another cluster is often no member either, but the differing cluster IDs are
+        // the cause, and so the more useful reason.
         if denial.is_some() && !is_split {
             return denial;
         }

@@ -161,8 +161,9 @@ impl fmt::Debug for Identity {
 pub struct Psk(Vec<[u8; 32]>);
 
 impl Psk {
-    /// Derives the key from bytes with high entropy. The derivation is a plain hash and does not
-    /// slow down brute force.
+    /// Derives the key from bytes with high entropy. The mesh passes the CA's public key
+    /// (`keyring.rs`), so the PSK keeps strangers out but does not prove membership. The derivation
+    /// is a plain hash and does not slow down brute force.
     pub fn derive(secret: impl AsRef<[u8]>) -> Self {
         let hash = Blake2s256::new()
             .chain_update(b"weft cluster secret")

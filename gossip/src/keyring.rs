@@ -45,7 +45,8 @@ impl fmt::Debug for ClusterKey {
 pub struct Keyring {
     /// The key in use.
     pub current: ClusterKey,
-    /// The key that a rotation replaces. It is accepted until the first admin retires it.
+    /// The key that a rotation replaces. It is accepted until an admin drops it and signs the
+    /// cluster entries with the new key alone, which retires it on all routers (`mesh/keys.rs`).
     pub previous: Option<ClusterKey>,
 }
 

@@ -1,8 +1,9 @@
 //! The failure detector of a session.
 //!
 //! The transport reports closed connections; this state machine detects silent ones. An idle
-//! session is pinged every ten seconds. A suspect session (`verify`) must answer a ping within
-//! 400 ms. Only a pong counts, because only a pong proves that both directions work.
+//! session is pinged every ten seconds. A session is *suspect* when the caller has a reason to
+//! doubt it and calls `verify`. It must then answer a ping within 400 ms. Only a pong counts,
+//! because only a pong proves that both directions work.
 //!
 //! A slow peer must not be declared dead, or an overloaded mesh would drop sessions and stay
 //! overloaded with the new handshakes. So the timeout is extended in three cases: a peer with a
@@ -106,8 +107,8 @@ impl Liveness {
         self.verify_by(now + self.timeout() + extra_timeout, now)
     }
 
-    /// Like [`Self::verify`], for a peer that has most likely restarted. It gets no extra time
-    /// between sites.
+    /// Like [`Self::verify`], for a peer that has most likely restarted. The `BETWEEN_SITES`
+    /// minimum does not apply, because the peer's new connection is held until this ping times out.
     pub(crate) fn verify_after_restart(&mut self, now: Instant) -> u64 {
         self.verify_by(now + self.timeout_of_at_least(VERIFY_TIMEOUT), now)
     }
@@ -161,7 +162,7 @@ impl Liveness {
         }
 
         // If this router was not scheduled, the peer's bytes may wait unread in the socket. The
-        // peer then gets as long again as it has for the ping of an idle session.
+        // peer then gets another 5 s, the time that an idle session has to answer its ping.
         let is_late = now > self.due() + LATE && now < self.heard + OVERLOADED_SILENCE_LIMIT;
         if is_late {
             self.grace_until = now + SILENCE_LIMIT.saturating_sub(IDLE_INTERVAL);

@@ -8,8 +8,10 @@
 //! - It has a ticket that has not expired, and every closure of its token lists it. So joining
 //!   needs no admin.
 //!
-//! Each CA key has its own decisions, and none carries over to the next key: a thief with the old
-//! secret could have authorized hosts of its own.
+//! A *ticket* is a join token's signature on the router's key (`token.rs`). A *decision* is what an
+//! admin signs about a token or a host, and a *closure* is one that limits a token to the hosts
+//! that it lists. Each CA key has its own *ledger* of decisions (`ledger.rs`), and none carries
+//! over to the next key: a thief with the old secret could have authorized hosts of its own.
 
 mod ledger;
 mod token;
@@ -28,8 +30,8 @@ use crate::keyring::{Authority, PublicKey};
 use crate::peer::PeerName;
 use crate::schema::{Schema, Unreadable, messages as wire};
 
-/// The most CA keys whose decisions and tickets are kept. A start with a wrong secret must not
-/// erase the right one's.
+/// The most CA keys whose decisions and tickets are kept. That is one more than a rotation needs,
+/// so that a start with a wrong secret does not erase those of the right keys.
 const KEY_LIMIT: usize = 3;
 
 /// Why a router belongs to the cluster.
@@ -161,6 +163,7 @@ impl Membership {
         self.ledgers().iter().find(|ledger| ledger.ca == *ca)
     }
 
+    /// The ledger of the current key. `trust` must have been called, as `Mesh::new` does.
     pub(crate) fn current(&self) -> &Ledger {
         &self.ledgers[0]
     }
@@ -182,6 +185,7 @@ impl Membership {
     pub(crate) fn merge(&mut self, decisions: &[SignedDecision]) -> (Vec<SignedDecision>, bool) {
         let mut new = Vec::new();
         let mut is_forged = false;
+        // The signatures cover the cluster ID, so none can be verified without it.
         let Some(cluster) = self.cluster else {
             return (new, is_forged);
         };
@@ -199,8 +203,8 @@ impl Membership {
         &self.tickets
     }
 
-    /// Drops the tickets of a lost identity. Peers would take them for forgeries, and refuse even
-    /// an admin.
+    /// Drops the saved tickets that are for another key than `router`, as after the loss of its
+    /// identity. Peers would take them for forgeries, and refuse even an admin.
     pub(crate) fn keep_tickets_of(&mut self, router: &PublicKey) {
         self.tickets
             .retain(|ticket| ticket.is_genuine(self.scheme, router));
@@ -245,8 +249,8 @@ impl Membership {
         }
     }
 
-    /// Evaluates a router with genuine credentials. The first key that admits or has revoked it
-    /// decides.
+    /// Evaluates a router whose credentials the caller must verify (`Credentials::are_genuine`).
+    /// The first key that admits or has revoked it decides.
     pub(crate) fn admission(
         &self,
         router: &PublicKey,

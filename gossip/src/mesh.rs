@@ -83,11 +83,13 @@ pub struct Mesh {
     review: members::Review,
     /// The last token that this run has issued.
     last_token: Option<TokenId>,
-    /// The secrets with which this router signs for one call.
+    /// The secrets that an API call has supplied (`--key-file`), for the duration of that call.
     borrowed: Vec<Identity>,
-    /// Until when this router leaves inherited entries for a peer to sign.
+    /// After the secret was replaced in one step: until when this router waits for a peer's newly
+    /// signed cluster entries, before it signs its own copies (`mesh/keys.rs`).
     adoption_wait: Option<Instant>,
-    /// Whether the router has started with a peer that is no admin.
+    /// Whether the saved records included a peer that is no admin. Start-up then does not rely on
+    /// the first peer that answers (`advance_startup`).
     was_among_members: bool,
     /// The peers that have introduced themselves as members of another cluster since their stored
     /// record arrived.
@@ -342,7 +344,8 @@ impl Mesh {
         match entry {
             Entry::Record(signed) => self.take_record(from, signed, now),
             Entry::Removed(ref removal) => {
-                // Anti-entropy delivers a removal again that this router does not accept yet.
+                // A removal that is not acceptable yet can be dropped: anti-entropy offers it
+                // again.
                 if self.admits_removal(entry.name(), removal, now) {
                     self.take_removal(from, entry, now);
                 }
@@ -651,8 +654,9 @@ impl Mesh {
         &self.own.record
     }
 
-    /// Returns, once, the entries that this router published in a run that its state does not know,
-    /// because the state was lost or is older. They come from the saved directory or from a peer.
+    /// Returns, once, the entries that this router published in a run that is newer than its saved
+    /// state, because that was lost or restored from an older copy. They come from the saved
+    /// directory or from a peer.
     pub fn take_former_entries(&mut self) -> Option<RecordEntries> {
         self.own.former.take()
     }

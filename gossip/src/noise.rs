@@ -25,7 +25,8 @@ use primitives::{Blake2s, ChaChaPoly, X25519};
 pub const MESSAGE_LIMIT: usize = 65_535;
 /// The length of the authentication tag, in bytes.
 pub const TAG: usize = 16;
-/// Upper bound on what a handshake message adds to its payload, in bytes: two keys and two tags.
+/// Upper bound on what a handshake message adds to its payload, in bytes: two keys and two tags
+/// take 96.
 const HANDSHAKE_OVERHEAD: usize = 128;
 
 /// The Noise handshake pattern.
@@ -174,7 +175,8 @@ impl Handshake {
     }
 
     /// Selects the pre-shared key whose [`Psk::tag`] the peer has sent. If no key has that tag,
-    /// falls back to our active key, and the handshake succeeds only if the peer accepts it.
+    /// falls back to our active key, and the handshake succeeds only if the peer accepts it. `psk`
+    /// must be the one passed to `new`, because the states are in the order of its keys.
     pub fn prefer(&mut self, psk: &Psk, tag: u32) {
         if let Some(key) = psk.position(tag).filter(|key| *key < self.0.len()) {
             self.0.swap(0, key);

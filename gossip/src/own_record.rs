@@ -40,9 +40,11 @@ pub(crate) struct OwnRecord {
     published: Option<Instant>,
     /// When the incarnation was last raised.
     raised: Option<Instant>,
-    /// The entries of the last record of a run that the saved state does not know.
+    /// The entries of a record of ours that is newer than the saved state, which was therefore lost
+    /// or restored from an older copy.
     pub(crate) former: Option<RecordEntries>,
-    /// The entries of the records of earlier runs, until the application takes them.
+    /// The entries of the records of earlier runs, until the application takes them. Unlike
+    /// `former`, they may be older than the saved state (`mesh/former.rs`).
     pub(crate) earlier: Vec<RecordEntries>,
     /// The signature of the last such record. Most peers return the same one.
     last_earlier: Option<Signature>,
@@ -215,7 +217,8 @@ impl OwnRecord {
         self.publish_at(recent.map_or(now + PUBLISH_INTERVAL, |then| then + RAISE_INTERVAL));
         counters.incarnation_raised += 1;
         if recent.is_some() {
-            // Only a clone would use our key again so soon.
+            // Lost state explains one raise. A second so soon means that another machine is signing
+            // records with our key.
             counters.clones += 1;
         }
     }

@@ -29,10 +29,11 @@ use sites::Sites;
 
 /// How long after a change in the topology between sites all routers are assumed to have converged.
 const SETTLED_AFTER: Duration = Duration::from_secs(3);
-/// In a cluster with a CA, how long a peer must be unreachable before it may be removed. This is
+/// How long a peer must be unreachable before a router that is no admin may remove it. This is
 /// longer than a router takes to restart.
 const LOST_AFTER: Duration = Duration::from_secs(30);
-/// The number of disjoint relay paths over which an important message is sent.
+/// The number of disjoint relay paths for gossip, and for probes of a silent peer. With two, one
+/// failed relay loses nothing.
 const COPIES: usize = 2;
 
 /// The outage of an unreachable peer.
@@ -54,7 +55,7 @@ pub(crate) struct Reachability {
     sites_changed: Option<Instant>,
     /// The gateways known when `sites` was computed.
     gateways: BTreeSet<PeerName>,
-    /// The entry gateways of each reachable remote site.
+    /// For each reachable remote site, its gateways that have a session with another site.
     ingress: BTreeMap<String, BTreeSet<PeerName>>,
     reached: BTreeSet<PeerName>,
     /// The peers that have a record but are unreachable.

@@ -16,7 +16,8 @@ use crate::target::Target;
 pub(crate) const NAME_LIMIT: usize = 256;
 
 /// The state that a router publishes about itself. It is signed, so only its owner can change it.
-/// Its fields are frozen, because relays encode it again: new state goes into entries.
+/// Its fields are frozen, because every router re-encodes it to verify and forward it, and an older
+/// one could not reproduce a new field. New state goes into entries.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     /// The peer name, derived from the signing key.
@@ -73,7 +74,8 @@ impl Record {
         self.mesh_addresses().local
     }
 
-    /// Every address that is worth a dial, those on tunnels last. Some are only the word of a peer.
+    /// Every address that is worth a dial, those on tunnels last. That includes the NAT addresses
+    /// that its peers have reported, which are unverified.
     pub fn contacts(&self) -> Vec<SocketAddr> {
         self.mesh_addresses().all()
     }

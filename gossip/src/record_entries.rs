@@ -2,8 +2,8 @@
 //!
 //! The mesh decodes only the few kinds that it needs to reach peers. It signs, stores and forwards
 //! all kinds as opaque bytes, so a new kind also passes through routers that do not know it. A
-//! value is a message that can gain fields (`schema.rs`). An ID is bincode, and never changes: a
-//! kind with another ID is a new kind.
+//! value is a message that can gain fields (`schema.rs`). An ID is bincode, and never changes:
+//! another type of ID needs a new kind.
 
 use std::collections::BTreeMap;
 
@@ -69,8 +69,8 @@ pub(crate) type Changes = BTreeMap<EntryKey, Option<Blob>>;
 
 /// All record entries of one router.
 ///
-/// A router holds five entries for every container in the cluster, so they are packed into two
-/// allocations. They are encoded like a map from key to value.
+/// A router holds several entries for every container in the cluster. To save memory, those of one
+/// record are packed into two allocations. They are encoded like a map from key to value.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RecordEntries {
     /// The entries in the order of their keys.

@@ -1,7 +1,8 @@
 //! Formats that can grow: values are converted to Protocol Buffers messages, which have numbered
 //! fields.
 //!
-//! A working type is never a format. It implements [`Schema`], which converts it to and from a
+//! A *working type*, one that the code computes with, is never encoded directly, so it can be
+//! refactored without changing a format. It implements [`Schema`], which converts it to and from a
 //! message. A reader skips unknown fields. It finds a value [`Unreadable`] if an enum or a `oneof`
 //! has a case that it does not know.
 //!
@@ -134,7 +135,8 @@ pub(crate) mod enveloped {
     }
 }
 
-/// Implements [`Schema`] for signed types, which travel as bytes in their frozen encoding.
+/// Implements [`Schema`] for signed types, which travel as bytes in their frozen encoding: bincode
+/// that can never gain a field, because every version must reproduce the signed bytes.
 macro_rules! frozen {
     ($($type:ty),+) => {$(
         impl $crate::schema::Schema for $type {

@@ -273,7 +273,7 @@ impl Session {
     }
 
     /// Encrypts an encoded message into the outbox. Returns false if the message is too long or the
-    /// session not open.
+    /// session is neither `Deciding` nor `Open`.
     pub(crate) fn send(&mut self, message: &[u8]) -> bool {
         let (State::Open { sealer } | State::Deciding { sealer }) = &mut self.state else {
             return false;
@@ -430,7 +430,9 @@ impl Session {
         key: [u8; 32],
         chunk: &[u8],
     ) -> Result<(), SessionError> {
+        // The responder's empty chunk for "the cluster secrets differ" fails here too.
         let plain = sealer.open(chunk).map_err(|_| SessionError::Secret)?;
+        // The answer must fit into one chunk. Anything else becomes empty, and fails to decode.
         let message = plain.strip_prefix(&[LAST]).unwrap_or_default();
         match Message::decode(message) {
             Some(Message::Introduction(introduction)) => {

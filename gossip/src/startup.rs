@@ -33,7 +33,8 @@ use serde::{Deserialize, Serialize};
 use crate::record_entries::RecordEntry;
 use crate::schema::{Schema, Unreadable, messages as wire};
 
-/// How long a starting router waits for its peers before it goes on with its saved state.
+/// How long a starting router waits for its peers before it goes on with its saved state. A longer
+/// wait allows for slower peers, but delays every start of a host that is cut off.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How far a router has started.
@@ -45,8 +46,8 @@ pub struct Startup {
     pub catch_up: CatchUp,
 }
 
-/// What a router knows about its cluster. It is also an entry of the router's record. The frozen
-/// envelope of cluster entries carries it, so there will be no other stage.
+/// What a router knows about its cluster. It is also an entry of the router's record. It is part of
+/// `EntryBatch` too, whose encoding can never change, so no variant may be added.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stage {
     /// The router has no trace of a cluster, and has yet to ask its peers.
@@ -164,8 +165,8 @@ impl CatchUp {
     }
 
     /// Returns the state at `now`. `has_exchanged` says whether an anti-entropy exchange has
-    /// completed. A router that `needs_all_peers` cannot rely on one of them, so it waits until the
-    /// deadline in any case.
+    /// completed. A router that `needs_all_peers` does not trust a single peer to tell it
+    /// everything, such as its own removal, so it waits until the deadline in any case.
     #[must_use]
     pub fn advance(self, has_exchanged: bool, needs_all_peers: bool, now: Instant) -> Self {
         let is_satisfied = has_exchanged && !needs_all_peers;

@@ -1,8 +1,8 @@
 //! The messages of a session, and their wire format.
 //!
 //! A message is one byte for its kind and a body (bincode). An unknown kind is skipped; new kinds
-//! are appended, never renumbered. The bodies are frozen, except for the introduction and the
-//! refusal, which can gain fields.
+//! are appended, never renumbered. Bincode is positional, so the bodies can never change, except
+//! for the introduction and the refusal, which can gain fields.
 
 use serde::{Deserialize, Serialize};
 
@@ -110,8 +110,8 @@ pub(crate) enum Message {
     /// Starts an anti-entropy exchange. The receiver replies with its summary, after its decisions
     /// and cluster entries if they differ.
     Compare(Hashes),
-    /// The peer name and stamp of each entry in the sender's directory; empty if both directories
-    /// have the same hash.
+    /// The peer name and version (`Stamp`) of each entry in the sender's directory; empty if both
+    /// directories have the same hash.
     Summary(Vec<(PeerName, Stamp)>),
     /// Requests the directory entries of these peers.
     Want(Vec<PeerName>),
@@ -119,8 +119,8 @@ pub(crate) enum Message {
     /// hashes starts its own.
     Synced(Hashes),
     Relayed(Relayed),
-    /// All decisions that the sender has of this CA key. The receiver replies with those that are
-    /// missing.
+    /// All membership decisions that the sender has of this CA key. The receiver replies with those
+    /// that are missing.
     Ledger(PublicKey, Vec<SignedDecision>),
 }
 

@@ -27,13 +27,14 @@ enum Kind {
 pub(crate) struct Cost(pub(crate) u32);
 
 impl Cost {
-    /// A session with a router that ranks no paths. Nothing beats it, so it never moves.
+    /// A session with a router that ranks no paths, as in a cluster without a secret. No cost is
+    /// lower, so the session never moves to another path.
     pub(crate) const UNRANKED: Self = Self(0);
     /// The lowest cost of a path on which an address is translated.
     pub(crate) const NAT: Self = Self::of(Kind::Nat, false);
     /// An address that is worth a dial only if no other works.
     pub(crate) const LAST_RESORT: Self = Self(1000);
-    /// A session on whose path no frames pass.
+    /// A path that carries gossip but loses the containers' frames, as when only TCP is open.
     pub(crate) const BROKEN: Self = Self(1001);
 
     /// Any path in a trusted subnet beats any other, because it allows fastpath.
@@ -109,7 +110,8 @@ impl LocalNics {
         }
 
         let kind = kind(theirs, address, ours.is_some());
-        // Two sites rarely share their private networks, and a QUIC dial costs some 20 kB.
+        // Two sites rarely share their private networks, so assume a NAT between them. A lower
+        // estimate would cause futile dials for a better path, at some 20 kB each over QUIC.
         let is_tunnel = matches!(kind, Kind::Tunnel | Kind::TunnelRoute);
         if (is_other_site && !is_tunnel) || peer.observed.contains(&address) {
             return Cost::NAT;

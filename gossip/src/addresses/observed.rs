@@ -7,7 +7,8 @@ use std::net::IpAddr;
 use super::OBSERVED_LIMIT;
 use crate::peer::PeerName;
 
-/// The most votes that are kept.
+/// The most votes that are kept. The oldest is dropped first, so an outdated address disappears
+/// even if its voter never connects again.
 const VOTE_LIMIT: usize = 16;
 
 /// One peer's report of this router's address.
@@ -49,7 +50,8 @@ impl Observations {
         }
     }
 
-    /// Whether a second peer agrees with the latest vote.
+    /// Whether a second peer agrees with the latest vote. The router then makes no more dials just
+    /// to learn its public address.
     pub(crate) fn is_confirmed(&self) -> bool {
         let mut cast = self.votes.iter().filter(|vote| vote.voter.is_some());
         let Some(latest) = cast.next() else {

@@ -39,8 +39,8 @@ struct Body {
     id: CheckpointId,
     /// Writes with a lower version are void. It is 0 for an adoption.
     floor: u64,
-    /// Whether the author has had both keys of the rotation. That outranks the time, whose clock
-    /// may be wrong.
+    /// Whether the author's keyring has held the old and the new key together, instead of changing
+    /// in one step. In `rank` this counts before the time, because a clock may be wrong.
     had_overlap: bool,
     /// The version of each entry, by the hash of its key.
     versions: BTreeMap<u128, u64>,
@@ -113,6 +113,7 @@ impl ClusterEntries {
         // Work on a copy, which is discarded if the batch lacks an entry that the checkpoint lists.
         let mut renewed = self.clone();
         renewed.begin(checkpoint.clone());
+        // A refused entry matters only if the checkpoint lists it, which is checked below.
         renewed.merge_all(&batch.entries);
         let held: BTreeMap<_, _> = renewed
             .in_force()
@@ -150,8 +151,8 @@ impl ClusterEntries {
         self.write_checkpoint(all, 0, signer, (time, author.name));
     }
 
-    /// Keeps the values for which `keeps` holds, and one tombstone of each kind, which shows that
-    /// it has existed.
+    /// Keeps the values for which `keeps` holds, and one tombstone of each kind, so that `has_had`
+    /// still knows that the kind was in use.
     pub(crate) fn renew(
         &mut self,
         keeps: impl Fn(&ClusterEntry) -> bool,
@@ -181,7 +182,8 @@ impl ClusterEntries {
         signer: &Identity,
         id: CheckpointId,
     ) {
-        // A forged version would survive in the copy, and leave later writes no room to count.
+        // A holder of the secret may have made up a huge version. Reset it in the copy, also if it
+        // is still below `FORGED`, where later writes would count on from it and reach that limit.
         for entry in &mut entries {
             if entry.version >= FORGED / 2 {
                 entry.version = 0;

@@ -30,7 +30,7 @@ pub struct ClusterEntry {
     /// The only cluster in which the entry counts; `None` if it was written before the cluster was
     /// founded.
     pub(super) cluster: Option<ClusterId>,
-    /// One for each key of a rotation.
+    /// One for each CA key whose secret the author had: two during a key rotation, else one.
     pub(super) signatures: Vec<(PublicKey, Signature)>,
     pub(super) history: History,
 }
@@ -64,7 +64,8 @@ impl ClusterEntry {
         self
     }
 
-    /// Each signature covers the list of signers, so that a member cannot remove one.
+    /// Each signature covers the list of signers, so that a relaying router cannot remove one. Of
+    /// the history it covers only the author, because any router may update the rest.
     fn signed_bytes<'a>(&self, signers: impl Iterator<Item = &'a PublicKey>) -> Vec<u8> {
         let Self {
             key,
@@ -152,8 +153,8 @@ impl ClusterEntry {
         self.value.is_none()
     }
 
-    /// Encodes the key and the value, which are equal on all routers whether or not they can read
-    /// them.
+    /// Encodes only the key and the value. Both stay opaque bytes, so the result is the same on a
+    /// router that does not know the entry's kind.
     pub fn encode(&self) -> Vec<u8> {
         codec::encode(&(&self.key, &self.value))
     }
@@ -168,7 +169,8 @@ impl ClusterEntry {
         self.signatures.iter().map(|(key, _)| key)
     }
 
-    /// Whether all parts are within their limits, and all signatures are valid.
+    /// Whether all parts are within their limits, and all signatures are valid. It does not check
+    /// that there is a trusted signer: `ClusterEntries::is_trusted` does.
     pub(super) fn is_genuine(&self, scheme: Scheme) -> bool {
         let bytes = self.signed_bytes(self.signers());
         self.key.id.0.len() <= ID_LIMIT

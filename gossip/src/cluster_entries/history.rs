@@ -31,7 +31,8 @@ pub struct Author {
     pub name: PeerName,
     /// Its nickname at the time, which outlives its record.
     pub nickname: String,
-    /// A router that has lost its state may use a version again, but not in the same run.
+    /// Identifies the run of the router, from one start to its exit. The name would not identify a
+    /// write, because a router that has lost its state may use a version again.
     pub(super) boot: BootId,
 }
 
@@ -80,7 +81,8 @@ impl History {
         self.trim();
     }
 
-    /// Merges the history of a write that has the same value, and lost or is this very write.
+    /// Merges the history of an entry with the same value, which is no conflict. That entry is
+    /// either a write that has lost, or a peer's copy of this one.
     pub(super) fn join(&mut self, other: &Self, version: u64) {
         for (boot, version) in &other.seen {
             self.see(*boot, *version);
@@ -114,7 +116,8 @@ impl History {
             .chain(discarded)
     }
 
-    /// Adds a write to the version vector. A forged version would hide later conflicts.
+    /// Adds a write to the version vector. A forged version is skipped: it is so high that all
+    /// later writes of that run would count as seen, which would hide their conflicts.
     fn see(&mut self, boot: BootId, version: u64) {
         if version < FORGED {
             let highest = self.seen.entry(boot).or_default();

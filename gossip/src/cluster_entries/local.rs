@@ -21,14 +21,16 @@ pub enum EntryError {
     /// The stored entry has the highest possible version.
     #[error("a host with the secret has given this entry the highest version")]
     VersionsExhausted,
-    /// A renewal would retire the previous key.
+    /// A renewal, which signs all entries again (`checkpoint.rs`), must wait until the key rotation
+    /// has ended.
     #[error("the cluster secret is being rotated")]
     Rotating,
 }
 
 impl ClusterEntries {
-    /// The version for the next change. Forged versions are ignored, so that one entry cannot block
-    /// all others.
+    /// The version for the next change. It is above the checkpoint's floor, below which writes are
+    /// void. Versions from `FORGED` up are ignored, or one entry at `u64::MAX` would exhaust the
+    /// versions of all keys.
     pub(super) fn next_version(&self) -> u64 {
         let counted = self
             .in_force()
@@ -82,7 +84,8 @@ impl ClusterEntries {
         let mut history = History::new(author);
         if let Some(held) = self.in_force.get(&entry.key) {
             history.replace(&held.history, held.version);
-            // `next` ignores forged versions, but this write must beat the held one.
+            // `next` ignores forged versions, but this write must beat the held one. An entry
+            // without a trusted signature loses whatever its version.
             if self.is_trusted(held) {
                 let above_held = held.version.checked_add(1);
                 version = next.max(above_held.ok_or(EntryError::VersionsExhausted)?);

@@ -97,7 +97,9 @@ impl AcceptLimiter {
         !recent
     }
 
-    /// Returns the state of a source with its bucket refilled. A full table drops all idle sources.
+    /// Returns the state of a source with its bucket refilled. A full table drops all sources
+    /// without a handshake in progress. That bounds memory, at the price of giving them a full
+    /// bucket again.
     fn source(&mut self, address: IpAddr, now: Instant) -> &mut Source {
         let key = key(address);
         if self.sources.len() >= TRACKED_SOURCES && !self.sources.contains_key(&key) {

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 
 use crate::peer::{BootId, PeerName};
 
-/// How long an identity stays reserved for the original after its last session has ended.
+/// How long an identity stays reserved for the original after its last session has ended. A longer
+/// time covers slower restarts, but delays a copy that is meant to replace the original.
 const RESTART_GRACE: Duration = Duration::from_secs(10);
 /// The maximum number of boot IDs remembered for one identity.
 const BOOT_LIMIT: usize = 256;
@@ -29,6 +30,7 @@ impl Clones {
     pub(super) fn insert(&mut self, name: PeerName, boot: BootId) {
         let refused = self.0.entry(name).or_default();
         if refused.boots.len() == BOOT_LIMIT {
+            // Boot IDs are random, so this evicts an arbitrary one.
             refused.boots.pop_first();
         }
         refused.boots.insert(boot);

@@ -5,6 +5,9 @@
 //!  dial ──► handshake ──► introduced ──► accepted: handed to `Connections`
 //!  accept ──┘                 └─► held ──┘   or refused
 //! ```
+//!
+//! A peer is *introduced* once it has proved its identity. Its connection is *held* if another run
+//! of that identity still has a session, until a ping tells a restart from a cloned machine.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -117,6 +120,7 @@ impl Connector {
         }
         let mut addresses = record.mesh_addresses();
         if !self.ranks_paths() {
+            // The peer's other NICs may be outside the network that the operator has chosen.
             addresses.nics.clear();
         }
 
@@ -318,7 +322,8 @@ impl Connector {
             out.counters.handshakes_failed += 1;
         }
 
-        // A failed dial is reported by `end` if the failure lasts. A bad hello does not wait.
+        // A failed dial is reported by `end` if the failure lasts. An inbound failure, or a wrong
+        // protocol or version, is reported at once.
         if pending.dial.is_none() || matches!(error, SessionError::Hello(_)) {
             self.report(pending.connected.remote, error.clone().into(), out, now);
         }
@@ -516,7 +521,8 @@ impl Connector {
                     self.handshake_ended(id, now);
                     self.end(id, &"handshake timed out after 5 s".into(), out, now);
                 }
-                // The older session with this identity has outlived its ping.
+                // The older session with this identity was not closed by its ping timeout, so that
+                // router is still running.
                 Some(who) => self.refuse(id, &Refusal::Clone(who.name()), out, now),
             }
         }

@@ -1,4 +1,5 @@
-//! Chooses among the sessions with one peer. Frames take the path of the active one.
+//! Chooses among the sessions with one peer. The *active* one carries the gossip, and the data
+//! plane sends the containers' frames to the same address.
 //!
 //! Both sides switch to the cheapest session, or among equals to the newest, once it has answered a
 //! ping. The peer with the lower name closes the others. So neither reports the peer as lost.
@@ -13,8 +14,9 @@ use crate::event::ConnectionId;
 use crate::peer::PeerName;
 use crate::target::Target;
 
-/// How long a session may answer while its path carries no frames. A path that has failed
-/// altogether loses its session sooner, and is then not avoided.
+/// How long a session may answer while its path carries no frames. After that, the dialer avoids
+/// the path for a while. A path that has failed altogether loses its session before this timeout,
+/// and so may be used again as soon as it recovers.
 const FRAMES_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The extra time that the active session gets to answer when a worse one opens.
@@ -57,7 +59,8 @@ impl Link {
 }
 
 impl Connections {
-    /// Handles a session that has just opened.
+    /// Handles a session that has just opened. `replaces_broken` means that the peer has dialled it
+    /// because no frames pass on the path of the active one.
     pub(super) fn compare_with_active(
         &mut self,
         new: SessionHandle,

@@ -10,7 +10,8 @@ use crate::error::Refusal;
 /// How long a refusal is reported. The refused router dials again within 5 s, and a dial can take
 /// as long again.
 const LIFETIME: Duration = Duration::from_secs(15);
-/// The maximum number of refusals that are remembered.
+/// The maximum number of refusals that are remembered. They serve only for diagnosis, so further
+/// ones are dropped.
 const LIMIT: usize = 8;
 
 /// The latest refusal for each remote address, and when it expires.

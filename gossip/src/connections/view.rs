@@ -53,12 +53,13 @@ pub struct ConnectionView {
     pub session: Option<u64>,
     /// The protocol version that the session uses.
     pub version: Option<u16>,
-    /// Whether this is a configured target or a hint, rather than a discovered peer.
+    /// Whether this is a configured target or an address from a join token, rather than a
+    /// discovered peer.
     pub target: bool,
 }
 
-/// The dials in progress or scheduled: one for each target that is not vacant, and one for each
-/// peer without a session.
+/// The dials in progress or scheduled: one for each target, unless its peer has left the mesh (it
+/// is *vacant*), and one for each peer without a session.
 pub(super) fn of_candidates(dialer: &Dialer) -> impl Iterator<Item = ConnectionView> {
     let targets = dialer.targets_where(|candidate| !candidate.is_vacant);
     let is_listed = |(key, candidate): &(&Key, &Candidate)| {
@@ -72,7 +73,7 @@ pub(super) fn of_candidates(dialer: &Dialer) -> impl Iterator<Item = ConnectionV
         .chunk_by(|(key, one), (_, two)| matches!(key, Key::Peer(..)) && one.peer == two.peer);
     let mut views = Vec::new();
     for group in groups {
-        // A refusal says more than silence, and so does an address that has worked.
+        // Show the most informative address: one that has refused us, or else the last that worked.
         let shown = group
             .iter()
             .max_by_key(|(key, one)| (one.is_refused(), dialer.is_last_used(key)));

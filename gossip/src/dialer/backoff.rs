@@ -19,7 +19,8 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// How much depends on a dial.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Priority {
-    /// The dial is for one of few targets, which may depend on it to find its cluster again.
+    /// The dial is for one of this router's few configured targets. That host often has no targets
+    /// itself, so after losing its state it finds the cluster only by being dialled.
     Urgent,
     Normal,
     /// The dial is for a better path, or for a gateway that was only discovered. Most spokes of a

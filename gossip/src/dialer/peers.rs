@@ -17,7 +17,8 @@ use crate::target::Target;
 pub(super) const SPREAD: Duration = Duration::from_millis(50);
 /// The router with the higher name dials this much later, so that simultaneous dials are rare.
 pub(super) const HIGHER_NAME_DELAY: Duration = Duration::from_millis(400);
-/// How long a broken path is avoided. Each new try costs traffic, so the time grows quickly.
+/// How long a broken path is avoided. Each return to a path that is still broken loses frames for
+/// some seconds, so the time grows quickly.
 const FIRST_AVOIDANCE: Duration = Duration::from_secs(60);
 const AVOIDANCE_GROWTH: u32 = 8;
 const LONGEST_AVOIDANCE: Duration = Duration::from_hours(24);
@@ -27,7 +28,8 @@ const LONGEST_AVOIDANCE: Duration = Duration::from_hours(24);
 pub(super) struct Peer {
     /// The addresses in its record.
     listed: Vec<Target>,
-    /// The address of the current or last session. No record can withdraw it.
+    /// The address of the current or last session. It stays a candidate even if the record does not
+    /// list it, as with an address beyond a NAT.
     last_used: Option<Target>,
     /// The cost of the current session.
     session: Option<Cost>,
@@ -137,7 +139,8 @@ impl Dialer {
     }
 
     /// Records that another router has answered at an address of a peer, as happens where two
-    /// clouds use the same private range. It is not retried until something changes.
+    /// clouds use the same private range. No retry is scheduled: the address waits for the next
+    /// `dial_in_order`, in which its cost puts it behind the others.
     pub(crate) fn address_moved(&mut self, key: &Key) {
         if let Some(candidate) = self.end_attempt(key) {
             candidate.cost = Cost::BROKEN;
@@ -236,7 +239,8 @@ impl Dialer {
             return None;
         }
 
-        // A host that reaches all peers without its NAT would never hear of its public address.
+        // A host that reaches all peers without its NAT would never hear of its public address. So
+        // it dials each public address once, and the peer reports the source that it sees.
         let is_public = key
             .target()
             .address()

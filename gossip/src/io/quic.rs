@@ -53,7 +53,8 @@ const KEEP_ALIVE: Duration = Duration::from_secs(5);
 /// The RTT assumed for a new connection. A dial that a restarting gateway has missed is repeated
 /// after three times this.
 const INITIAL_RTT: Duration = Duration::from_millis(100);
-/// Flow-control windows in bytes, before and after the mesh has accepted the connection.
+/// Flow-control windows in bytes, before and after the connection has passed the mesh's accept
+/// limiter. That precedes the Noise handshake.
 const INITIAL_WINDOW: u32 = 16 << 10;
 const WINDOW: u32 = 1 << 20;
 
@@ -154,8 +155,8 @@ fn restartable(identity: &Identity) -> EndpointConfig {
 
     let mut config = EndpointConfig::new(Arc::new(reset_key));
     config.cid_generator(move || Box::new(HashedConnectionIdGenerator::from_key(id_key)));
-    // All peers need their reset at the same moment. A reset is smaller than the packet that causes
-    // it.
+    // After a restart all peers need their reset at once, so lift quinn's rate limit. That allows
+    // no amplification, because a reset is smaller than the packet that causes it.
     config.min_reset_interval(Duration::ZERO);
     config
 }
@@ -217,7 +218,7 @@ impl QuicDialer {
         }
     }
 
-    /// Returns an error if a dial is unanswered because the path is too small.
+    /// Returns an error if a dial is unanswered because the path MTU is too small for QUIC.
     async fn diagnose(&self, address: SocketAddr) -> Option<ConnectionError> {
         sleep(SPARE_PORT_AFTER).await;
         let local = source_towards(address, self.local.ip())?;

@@ -4,6 +4,9 @@
 //! A long-lived thread or task holds a [`Supervised`]. If it panics, [`died`] completes. The main
 //! loop may also [`ping`] the threads, and each answers from its own loop. Without pings, an idle
 //! thread never wakes up.
+//!
+//! This module only detects. The router exits when a thread has died, and stops feeding systemd's
+//! watchdog while one hangs.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError, Weak};

@@ -276,6 +276,7 @@ impl Transport {
         }
     }
 
+    /// Reports a QUIC peer's new address. quinn has no event for that, so each read checks it.
     fn check_migration(&mut self, connection: ConnectionId) {
         let Some(Connection::Open { quic, .. }) = self.connections.get_mut(&connection) else {
             return;
@@ -376,7 +377,8 @@ impl Transport {
     }
 
     /// Hands the connection to a writer task after a write would have blocked, until the queue is
-    /// empty again.
+    /// empty again. The connection must be open with a `Writer::Direct`; any other would be
+    /// dropped.
     fn queue(&mut self, connection: ConnectionId, bytes: Vec<u8>) {
         let Some(Connection::Open {
             reader,

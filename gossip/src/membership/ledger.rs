@@ -26,14 +26,14 @@ use crate::record::Signature;
 /// The size from which admins add no tokens or hosts, in bytes. It holds about 10,000 hosts with a
 /// token each.
 pub(super) const SIZE_LIMIT: usize = 3 << 20;
-/// The size from which nothing is stored, in bytes. The difference is for locking hosts out, and
-/// one message holds it all.
+/// The size from which nothing is stored, in bytes. The room above `SIZE_LIMIT` is reserved for
+/// revocations. A full ledger still fits into one message of 8 MiB.
 const HARD_LIMIT: usize = 7 << 20;
-/// How many of the latest revocations are kept at least. An older host stays out, but a new token
-/// would admit its key.
+/// How many of the latest revocations are kept at least. A host that was revoked earlier still
+/// cannot use its old token, but a new token would admit its key.
 const KEPT_REVOCATIONS: u64 = 128;
-/// How many of the latest unused tokens are kept at least, so that a wrong clock spends none that
-/// is still in use.
+/// How many of the latest unused tokens are kept at least, so that an admin whose clock runs ahead
+/// does not mark valid ones as `Spent`.
 const KEPT_UNUSED: usize = 256;
 /// The fewest hosts of an open token that lapse together. Each lapse makes every router rebuild its
 /// ledger.
@@ -42,7 +42,8 @@ const LAPSE_BATCH: usize = 128;
 /// What an admin has decided. The encoding is frozen.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Decision {
-    /// These tokens admit no host, not even those that have joined with them.
+    /// The tokens of one series, from `first` to the serial number `last`, admit no host, not even
+    /// those that have joined with them.
     Spent { first: TokenId, last: u32 },
     /// The token admits only these hosts.
     Closed {
@@ -55,7 +56,7 @@ pub(crate) enum Decision {
         host: PublicKey,
         number: u64,
     },
-    /// The host stays after the token has expired. This also closes a token for one host.
+    /// The host stays a member after the token has expired. This also uses up a single-use token.
     Authorized {
         terms: TokenTerms,
         host: PublicKey,
@@ -151,7 +152,8 @@ impl TokenState {
     }
 
     fn admits(&self, host: &PublicKey) -> Result<(), TokenRefusal> {
-        // If two admins have authorized different hosts, either may be the thief.
+        // If two admins have authorized different hosts with a single-use token, either host may
+        // have stolen it, so both are refused.
         match self.hosts.iter().find(|(other, _)| *other != host) {
             Some((_, nickname)) if self.is_used_up() => Err(TokenRefusal::Used {
                 by: nickname.clone(),

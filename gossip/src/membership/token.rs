@@ -108,7 +108,7 @@ pub enum TokenRefusal {
     Revoked,
 }
 
-/// Describes a number of seconds in the largest unit of which it has two.
+/// Describes a number of seconds in the largest unit that gives at least 2: "90 s", but "2 min".
 pub fn span(seconds: u64) -> String {
     match seconds {
         0..120 => format!("{seconds} s"),
@@ -183,8 +183,8 @@ impl fmt::Debug for TokenKey {
     }
 }
 
-/// A token's signature on a router's key. It admits that router until the token expires, and no
-/// other.
+/// A token's signature on a router's key. It admits only that router, so it is safe to gossip. It
+/// counts until the token expires, by when an admin must have authorized the router.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Ticket {
     pub(crate) certificate: Certificate,
@@ -271,6 +271,7 @@ impl Credentials {
         Self(all)
     }
 
+    /// Reads a record's credentials without verifying them. Unreadable ones count as none.
     pub(crate) fn of(record: &Record) -> Self {
         record.entries.get(&()).readable().unwrap_or_default()
     }

@@ -1,5 +1,8 @@
 //! What an admin does: it issues and closes tokens, authorizes the hosts that have joined, and
 //! locks hosts out.
+//!
+//! An admin is a router with the cluster secret. Each of these acts is a signed *decision* in the
+//! *ledger* of a CA key. `membership.rs` has the rules, and defines tickets and closures.
 
 use std::cell::LazyCell;
 use std::collections::BTreeSet;
@@ -190,7 +193,8 @@ impl Mesh {
     }
 
     pub(super) fn authorize_tickets(&mut self, now: Instant) -> Vec<PeerName> {
-        // A fleet with one reusable token may never issue another, or lock a host out.
+        // Otherwise only issuing a token or locking a host out compacts the ledger, and a fleet
+        // with one reusable token may never do either.
         if self.membership.current().is_short_of_room() {
             self.compact(now);
         }
@@ -238,8 +242,8 @@ impl Mesh {
         })
     }
 
-    /// Locks a member out for good, and makes this router its heir. Returns the tokens that it has
-    /// had.
+    /// Locks a member out for good, and makes this router the heir of its addresses. Returns the
+    /// tokens that it has had.
     ///
     /// # Errors
     /// The router cannot decide now.
@@ -265,7 +269,7 @@ impl Mesh {
             tokens.extend(credentials.ticket(&ledger.ca, self.cluster_id()));
         }
 
-        // The tombstone is made from the record, which the review after the lockout would drop.
+        // The tombstone is made from the record, so write it before `review_members` drops that.
         self.write_tombstone(peer, now);
         self.decide(|_, ledger| ledger.lockout(&host, &tokens));
         self.compact(now);
@@ -285,6 +289,7 @@ impl Mesh {
     /// Frees room in the ledgers by replacing old decisions with shorter ones that imply them.
     fn compact(&mut self, now: Instant) {
         // An admin that is offline may have authorized a host with a token that looks unused here.
+        // In that case no token counts as expired, and no host as gone.
         let reaches_all_admins = self
             .records()
             .all(|peer| self.reaches(peer.name) || !self.is_admin(peer.name));

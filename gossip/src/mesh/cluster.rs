@@ -4,6 +4,8 @@
 //! changes the ID afterwards. Routers with different IDs refuse each other. If two routers get
 //! different IDs while they already have a session, the session stays open, and their records show
 //! the split.
+//!
+//! `startup.rs` defines the stages, and what it means to have caught up.
 
 use std::net::IpAddr;
 use std::time::Instant;
@@ -37,7 +39,8 @@ impl Mesh {
     /// Advances the start-up state machine, and publishes the stage.
     pub(super) fn advance_startup(&mut self, now: Instant) {
         let stage = self.cluster_entries.stage();
-        // One member cannot prove that this router was removed while it was down.
+        // A peer that is no admin could withhold that this router was removed while it was down, so
+        // one anti-entropy exchange does not end the wait.
         let needs_all_peers = self.was_among_members;
         let has_exchanged = self.anti_entropy.completed > 0;
         self.catch_up = self.catch_up.advance(has_exchanged, needs_all_peers, now);
@@ -151,7 +154,8 @@ impl Mesh {
     }
 
     /// Joins the cluster of an authorized router that has introduced itself, or notes that it is in
-    /// another. Its stored record may predate the split, and no newer one will arrive.
+    /// another. The note is needed because its stored record may still name our cluster, and
+    /// without a session no newer one will arrive.
     pub(super) fn compare_clusters(&mut self, who: &Introduction, now: Instant) {
         let Some(theirs) = who.cluster_id else {
             return;

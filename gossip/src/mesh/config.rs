@@ -31,7 +31,7 @@ pub struct MeshConfig {
     pub cluster_id: Option<ClusterId>,
     /// The cluster's keys.
     pub keyring: Keyring,
-    /// The time since the Unix epoch.
+    /// The time since the Unix epoch, at the `now` that is passed to `Mesh::new`.
     pub unix_time: Duration,
     /// The addresses to advertise. If empty, the router advertises its sessions' local IP addresses
     /// with `listen_port`.

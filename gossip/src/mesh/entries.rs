@@ -74,8 +74,8 @@ impl Mesh {
         }
     }
 
-    /// Applies changed cluster entries, and broadcasts them if this router is a gateway or their
-    /// source.
+    /// Reports cluster entries that are already stored, and broadcasts them if this router is a
+    /// gateway or their source.
     pub(super) fn pass_on_cluster_entries(
         &mut self,
         change: EntryBatch,
@@ -86,7 +86,9 @@ impl Mesh {
             self.broadcast(Gossip::ClusterEntries(change));
         }
 
-        // An adoption retires the old key. The membership still has a ledger for it then.
+        // A checkpoint by the new key of a rotation ends the trust in the old one. That shows here
+        // as a mismatch, because the membership has one ledger for each key that was trusted
+        // before.
         let has_retired_a_key =
             self.cluster_entries.authorities().len() != self.membership.ledgers().len();
         if has_retired_a_key {

@@ -41,8 +41,8 @@ fn is_recovering(record: &Record) -> bool {
     record.entries.contains::<Recovering>(&())
 }
 
-/// The records that a later run of their owner has replaced: for each peer the oldest that is
-/// needed, and the latest.
+/// The records that a later run of their owner has replaced: at most two for each peer. One is the
+/// latest. If that was itself still recovering, the oldest stays too.
 #[derive(Debug, Default)]
 pub(super) struct Superseded {
     records: BTreeMap<PeerName, Vec<Entry>>,
@@ -79,8 +79,8 @@ impl Superseded {
 }
 
 impl Mesh {
-    /// Returns the stored record that `new` would replace, if it is of another run and a session
-    /// can return it.
+    /// Returns the stored record that `new` would replace, if it is of another run and its owner is
+    /// one with which this router should have a session. Former records are never relayed.
     pub(super) fn superseded_by(&self, new: &Record) -> Option<Entry> {
         let known = self
             .directory

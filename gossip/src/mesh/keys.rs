@@ -20,7 +20,7 @@ use crate::membership::Credentials;
 use crate::record::Record;
 
 /// How long an admin whose secret was replaced in one step waits for a peer that has signed the
-/// entries already.
+/// entries already. Without the wait, it would sign its own copies, which may be stale.
 const ADOPTION_DELAY: Duration = Duration::from_secs(2);
 
 /// The error for a secret that is not the cluster's current one.
@@ -153,7 +153,8 @@ impl Mesh {
             return;
         }
 
-        // With two new keys, the older one signs, so that it is not retired before its time.
+        // If the keyring has two keys, the older one signs: a checkpoint by the newer would retire
+        // it, and so end a rotation that is still in progress.
         let Some(signer) = self.signers().pop() else {
             return;
         };

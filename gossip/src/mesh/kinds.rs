@@ -1,4 +1,5 @@
-//! Reads an entry of any of the kinds that the mesh itself defines.
+//! Reads an entry of any of the kinds that the mesh itself defines. Their types are mostly private,
+//! and the router needs this to report the entries that it cannot read.
 
 use super::former::Recovering;
 use crate::addresses::MeshAddresses;

@@ -4,6 +4,8 @@
 //! A router that no longer belongs to it, but is not revoked, is *suspended*: it gets no frames and
 //! its record is not gossiped, but it keeps its addresses and is still dialled. A new token or the
 //! new secret brings it back.
+//!
+//! `membership.rs` has the rules of admission, and defines tickets, decisions and ledgers.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -117,7 +119,8 @@ impl Mesh {
             Err(_) => return Ok(Admission::Authorized),
         }
 
-        // A router without a session cannot know that its first token was closed to it.
+        // A router that seems authorized still takes the ticket if it has no session: it may have
+        // missed that its earlier token no longer admits it.
         let is_useful = is_needed || self.is_alone() || self.lacks_current_key(&self.own.record);
         if is_useful && !self.membership.tickets().contains(&ticket) {
             self.join_cluster(cluster, now);
@@ -160,6 +163,7 @@ impl Mesh {
 
         self.follow_member(who, now);
         if who.cluster_id == self.cluster_id() {
+            // `Local`, because a handshake reaches only this router, which must spread them.
             self.take_decisions(&who.authorizations, Source::Local);
         }
         let admission = self.membership.admission(key, &who.credentials, now)?;
@@ -182,9 +186,9 @@ impl Mesh {
         Ok(())
     }
 
-    /// Believes only a member that this router is a clone, because that stops its allocations. Any
-    /// former member can complete a handshake. A router that has never known a peer cannot tell the
-    /// two apart.
+    /// Handles a refusal as a clone. That stops this router's address allocations, so it counts
+    /// only from a current member: a former one can complete a handshake too. A router that has
+    /// never known a peer cannot check this, and believes any.
     pub(crate) fn called_clone(&mut self, noise_key: &[u8; 32]) {
         let knows_none = self
             .directory
@@ -269,8 +273,9 @@ impl Mesh {
         self.outputs.push_back(Output::MembershipChanged);
     }
 
-    /// Handles all decisions that a peer has of one key, and replies with those that it lacks. A
-    /// removed host could otherwise keep that peer's own anti-entropy busy.
+    /// Handles all decisions that a peer has of one key, and replies with those that it lacks. That
+    /// peer runs one exchange at a time, so a revoked host could otherwise occupy it and keep it
+    /// from fetching the revocation.
     pub(super) fn take_ledger(
         &mut self,
         from: SessionHandle,
@@ -389,7 +394,7 @@ impl Mesh {
 }
 
 /// Whether a host has yet to be authorized with a token. A member does not use up another one,
-/// unless it is promoted.
+/// unless that token makes it an admin.
 pub(super) fn needs_ticket(ledger: &Ledger, host: &PublicKey, terms: &TokenTerms) -> bool {
     ledger.authorizing_token(host).is_none()
         || terms.is_admin && ledger.tokens_of(host).all(|token| token != terms.id)

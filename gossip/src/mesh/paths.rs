@@ -49,8 +49,8 @@ impl Mesh {
             .report_frames(peer, do_pass, self.extra_timeout(now), now);
     }
 
-    /// Sets the addresses of a token. They are dialled in order, until there is a session with any
-    /// peer.
+    /// Sets the *hints*: the peer addresses in a join token. They are dialled in order, until there
+    /// is a session with any peer.
     pub fn set_hints(&mut self, hints: &[Target], now: Instant) {
         if hints.is_empty() || !self.is_alone() {
             return;
@@ -71,8 +71,9 @@ impl Mesh {
             .targets_where(|candidate| candidate.is_hint)
     }
 
-    /// The addresses at which peers have answered, unless their records say as much. The caller
-    /// persists them for [`MeshConfig::known_addresses`](crate::MeshConfig::known_addresses).
+    /// The addresses at which peers have answered, without most of those that follow from their
+    /// records (`is_implied`). The caller persists them for
+    /// [`MeshConfig::known_addresses`](crate::MeshConfig::known_addresses).
     pub fn known_addresses(&self) -> Vec<(PeerName, Target)> {
         let dialer = &self.connections.connector.dialer;
         let mut known = Vec::new();
@@ -180,8 +181,8 @@ impl Mesh {
         }
     }
 
-    /// Ends the hints, because records take their place. Without discovery, one that has answered
-    /// stays.
+    /// Drops the hints once there is a session, because the peers' records now supply addresses.
+    /// Without discovery those are not dialled, so a hint that has answered stays.
     pub(super) fn drop_hints(&mut self, now: Instant) {
         let connector = &self.connections.connector;
         let spent = connector

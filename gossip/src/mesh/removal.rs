@@ -1,5 +1,6 @@
 //! Permanent departures from the mesh: removing a peer, and leaving. Each replaces a record with a
-//! signed tombstone, which names the heir of the departed peer.
+//! signed tombstone, which names the departed peer's *heir*: the router that takes over its IPAM
+//! addresses.
 
 use std::time::Instant;
 
@@ -95,8 +96,8 @@ impl Mesh {
                 .is_lost_to_majority(&self.directory, peer, now)
     }
 
-    /// Whether a received tombstone has an authorized author. One that replaces no record only
-    /// keeps old records out.
+    /// Whether a received tombstone has an authorized author. A peer may always remove itself. A
+    /// tombstone that replaces no record needs no authority, because it only keeps old records out.
     pub(super) fn admits_removal(&self, peer: PeerName, removal: &Removal, now: Instant) -> bool {
         let remover = PeerName::of_key(&removal.remover);
         if remover == peer || self.directory.last_record(peer).is_none() {

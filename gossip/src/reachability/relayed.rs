@@ -153,6 +153,7 @@ impl RelayedPeers {
         let wait = if state.answers > 0 {
             CONFIRM_INTERVAL
         } else {
+            // The cap on the exponent only prevents an overflow.
             (FIRST_WAIT * 4u32.pow(attempt.min(4))).min(LONGEST_WAIT)
         };
         self.timers.set(peer, Some(now + wait));

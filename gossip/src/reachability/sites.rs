@@ -48,7 +48,8 @@ impl Sites {
     }
 
     /// The remote gateways to which the gateway `me` forwards an update from the site `origin`.
-    /// `key` spreads the updates over the gateway pairs.
+    /// `here` is the site of `me`. `key` is the name of the update's author, so the load is spread
+    /// over the gateway pairs while one router's updates keep to one path.
     pub(crate) fn next(&self, me: PeerName, here: &str, origin: &str, key: u64) -> Vec<PeerName> {
         let parents = self.tree(origin);
         let mut gateways = Vec::new();
@@ -83,7 +84,8 @@ impl Sites {
         gateways
     }
 
-    /// The entry gateways of each remote site that is reachable from the site `here`.
+    /// For each remote site that is reachable from the site `here`, its gateways that have a
+    /// session with any other site.
     pub(crate) fn ingress(&self, here: &str) -> BTreeMap<String, BTreeSet<PeerName>> {
         let mut ingress = BTreeMap::new();
         for site in self.tree(here).into_keys() {

@@ -1,5 +1,8 @@
-//! The messages of the mesh itself, named after their working types. A number is never changed or
+//! The Protocol Buffers messages of the mesh itself. Each is named after the type that converts to
+//! it by `Schema` (its working type), which documents the fields. A number is never changed or
 //! reused.
+//!
+//! A *frozen encoding* is the bincode of a signed value. `docs/protocol.md` specifies both.
 
 #![expect(missing_docs, reason = "the working types document the fields")]
 

@@ -1,4 +1,7 @@
-//! The record entries of IPAM. The state holds segments and votes too.
+//! The record entries of IPAM. The state file holds segments and votes too.
+//!
+//! The types of the same names in `weft_ipam` document the fields, and `router/ipam/src/schema.rs`
+//! converts them. A `fixed64` is a peer name, and a `fixed32` an IPv4 address.
 
 use prost::{Message, Oneof};
 
@@ -32,7 +35,7 @@ pub struct Ballot {
     pub proposer: u64,
 }
 
-/// A ballot and its decree.
+/// A Paxos proposal in the election that founds a cluster: its ID, and its first members.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Proposal {
     #[prost(message, optional, tag = "1")]
@@ -43,6 +46,8 @@ pub struct Proposal {
     pub members: Vec<u64>,
 }
 
+/// A span of addresses and its owner. `fence`, `grant` and `bid` form its epoch, which orders
+/// competing claims.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Segment {
     #[prost(fixed32, tag = "1")]
@@ -77,10 +82,12 @@ pub enum Goal {
 
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Lease {
+    /// In milliseconds since the Unix epoch.
     #[prost(uint64, tag = "1")]
     pub since: u64,
     #[prost(oneof = "Lessee", tags = "2, 3, 4")]
     pub lessee: Option<Lessee>,
+    /// Whether the router knows that another lease of this address has won.
     #[prost(bool, tag = "5")]
     pub has_yielded: bool,
 }

@@ -1,4 +1,7 @@
 //! The numbers of the kinds of record entries and cluster entries.
+//!
+//! "Kinds of entry" in `docs/protocol.md` gives the ID of each kind, and says which are cluster
+//! entries. A number is never changed or reused, so do not fill the gaps.
 
 /// The number of each kind. Numbers from 0xff00 up belong to `weft_gossip`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]

@@ -1,8 +1,8 @@
 //! The formats that routers of different versions share, as Protocol Buffers messages.
 //!
-//! This crate has no logic. Each message is named after a working type, which documents the meaning
-//! of the fields and converts them in a `schema.rs` of its own crate. `weft_gossip::schema` says
-//! how addresses and durations are encoded.
+//! This crate has no logic. Each message is named after its *working type*, the one that the code
+//! computes with. That type documents the fields, and converts them in its `impl Schema`.
+//! `weft_gossip::schema` says how addresses and durations are encoded.
 //!
 //! A format only grows: a number is never changed or reused, so a gap in the numbers means
 //! nothing. "Changing a format" in `docs/protocol.md` says how to add a field or a kind.

@@ -1,5 +1,9 @@
 //! The values of the router's record entries and cluster entries. A kind that is not here has no
 //! fields yet.
+//!
+//! The router's types of the same names document the fields: search `router/src` for `impl Schema
+//! for`. What an entry is about, such as a MAC address or a peer, is in its ID ("Kinds of entry" in
+//! `docs/protocol.md`). Durations are in milliseconds.
 
 use std::collections::BTreeMap;
 
@@ -19,6 +23,7 @@ pub struct HostProblems {
     pub warnings: Vec<String>,
 }
 
+/// The datapaths on which a router accepts frames.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Offer {
     #[prost(uint32, optional, tag = "1")]
@@ -91,6 +96,7 @@ pub struct LinkQuality {
     /// In percent.
     #[prost(uint32, tag = "2")]
     pub loss: u32,
+    /// Whether Weft's own traffic saturates the link. The other values then date from before that.
     #[prost(bool, tag = "3")]
     pub is_full: bool,
 }
@@ -139,6 +145,7 @@ pub struct Container {
     pub naming: Option<Naming>,
 }
 
+/// Its working type is `Registered`.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Registration {
     #[prost(string, repeated, tag = "1")]
@@ -156,6 +163,7 @@ pub struct Registration {
     pub network_only: Vec<String>,
 }
 
+/// What a router that has lost its state needs to recognize a container again.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Naming {
     #[prost(uint64, tag = "1")]
@@ -211,7 +219,8 @@ pub struct Reservation {
     pub name: String,
 }
 
-/// Whatever makes a policy stricter goes into `json`, in which an unknown field is unreadable.
+/// Whatever makes a policy stricter goes into `json`, which is parsed strictly. An older router
+/// would skip a new field of this message, and enforce too little.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct AppliedPolicy {
     #[prost(string, tag = "1")]
@@ -291,6 +300,7 @@ pub struct EgressUsers {
     pub addresses: Vec<Vec<u8>>,
 }
 
+/// A host's part in the election of a VIP's owner.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Candidate {
     #[prost(bytes, tag = "1")]

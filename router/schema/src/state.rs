@@ -3,6 +3,9 @@
 //! An older router skips a field that it does not know, and drops it at its next write. If that
 //! would do harm, the format version in the file's header must be raised, so that the older router
 //! refuses to start.
+//!
+//! `router/src/store/schema.rs` converts the messages, and leads to the types that document their
+//! fields.
 
 use std::collections::BTreeMap;
 
@@ -73,7 +76,8 @@ pub struct Launch {
     pub gateways: Vec<GatewayAddress>,
     #[prost(string, repeated, tag = "31")]
     pub hints: Vec<String>,
-    /// All that `gateways` cannot express.
+    /// The addresses at which peers have answered, except for QUIC socket addresses. Those stay in
+    /// `gateways`, where an earlier version looks for them after a rollback.
     #[prost(message, repeated, tag = "32")]
     pub known_addresses: Vec<KnownAddress>,
 }
@@ -96,6 +100,7 @@ pub struct GatewayAddress {
     pub address: Vec<u8>,
 }
 
+/// The state of the IPAM allocator, converted in `router/ipam/src/schema.rs`.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Snapshot {
     #[prost(fixed64, tag = "1")]
@@ -171,6 +176,7 @@ pub struct Attachment {
 pub struct HostState {
     #[prost(bytes, repeated, tag = "1")]
     pub exposed: Vec<Vec<u8>>,
+    /// Whether containers may reach external networks.
     #[prost(bool, tag = "2")]
     pub outward: bool,
     #[prost(btree_map = "string, string", tag = "3")]
@@ -268,7 +274,7 @@ pub struct ServiceAddress {
 pub struct ServicePort {
     #[prost(uint32, tag = "1")]
     pub port: u32,
-    /// A name, so that an unknown protocol costs only this port.
+    /// A name, so that an unknown protocol invalidates only this port, and not the whole state.
     #[prost(string, tag = "2")]
     pub protocol: String,
 }

@@ -10,8 +10,10 @@ use prost::{Message, Oneof};
 pub struct JoinToken {
     #[prost(bytes, tag = "1")]
     pub cluster: Vec<u8>,
+    /// The CA keys, the current one first. They are public keys, unless the token is for an admin.
     #[prost(message, repeated, tag = "2")]
     pub secrets: Vec<Secret>,
+    /// The token's private key, as one encoded `weft_gossip::TokenKey` per secret of the issuer.
     #[prost(bytes, repeated, tag = "3")]
     pub keys: Vec<Vec<u8>>,
     #[prost(message, repeated, tag = "4")]

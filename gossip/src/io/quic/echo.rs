@@ -1,4 +1,4 @@
-//! Echo requests, which tell a path that is too small for QUIC from a closed port.
+//! Echo requests, which tell a path whose MTU is too small for QUIC from a closed port.
 //!
 //! QUIC pads its first datagram to 1,200 bytes, so both look the same to it. A gateway returns an
 //! echo request at its own size, which tests both directions and amplifies nothing.

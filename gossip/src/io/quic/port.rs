@@ -51,7 +51,8 @@ impl QuicInbox {
     }
 
     /// Enqueues a datagram without blocking, from any thread. `to` is its local destination
-    /// address.
+    /// address. An oversized datagram is dropped, which `poll_recv` relies on when it copies into
+    /// quinn's buffer.
     pub fn deliver(&self, from: SocketAddr, to: Option<IpAddr>, datagram: &[u8]) {
         if datagram.len() <= LARGEST_DATAGRAM.into()
             && let Ok(slot) = self.0.try_reserve()
