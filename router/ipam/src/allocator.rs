@@ -4,6 +4,9 @@
 //! No method blocks. A call that cannot succeed yet starts the necessary work and returns a
 //! transient error, and the caller retries it. After each round of calls, and whenever a member
 //! changes, the caller runs [`Allocator::advance`].
+//!
+//! A router *owns* the addresses that the ring assigns to it (`ring.rs`), *leases* them to its
+//! containers, and *grants* them to other routers. A *member* is another router with an allocator.
 
 mod departures;
 mod founding;
@@ -57,7 +60,9 @@ pub struct Changes {
 #[derive(PartialEq)]
 struct Commitments {
     cluster: Option<ClusterId>,
+    /// The segments that this router owns or has granted (`ownership.rs`).
     declaration: Option<Vec<Segment>>,
+    /// The heirs' claims to the addresses of departed routers that this router has accepted.
     acknowledged: Option<Vec<Segment>>,
     vote: Vote,
     voters: usize,
@@ -142,6 +147,7 @@ impl Allocator {
             self.pool.abandon((*address).into());
         }
 
+        // Only an existing ring carries over to a wider range. An unfinished election starts again.
         let is_widened = saved.range != self.config.range;
         if !self.config.range.contains(&saved.range) || (is_widened && saved.cluster.is_none()) {
             self.election.range_changed |= saved.cluster.is_some();
@@ -238,7 +244,8 @@ impl Allocator {
     }
 
     /// Learns from a record of an earlier run what this router has granted. After its state was
-    /// lost or rolled back, it would not believe the member that has received the addresses.
+    /// lost or rolled back, it may take these addresses for its own, and the recipient's record
+    /// alone may not be enough to change their owner (`Ownership::is_credible`).
     pub fn recall(&mut self, former: AllocatorEntries, now: Instant) {
         let AllocatorEntries {
             summary,
@@ -343,7 +350,7 @@ impl Allocator {
         self.changed(now);
     }
 
-    /// Sets the addresses that [`Self::allocate`] never chooses. They can still be claimed.
+    /// Sets the addresses that [`Self::allocate`] never chooses. `claim` can still lease them.
     pub fn set_reserved(&mut self, addresses: impl Iterator<Item = Ipv4Addr>, now: Instant) {
         self.pool.reserved = addresses.map(u32::from).collect();
         self.refresh_pool();
@@ -495,6 +502,7 @@ impl Allocator {
         // Pending local calls get new addresses first. Otherwise two routers that want the same
         // address would pass it back and forth for ever.
         if has_ownership_changed {
+            // The denials were decided on what this router owned before.
             self.answers.denied.clear();
         } else {
             self.give(now);

@@ -7,11 +7,13 @@
 //! 2. The older lease wins.
 //! 3. The lower peer name wins.
 //!
-//! The first rule has one exception. A lease that has yielded stays beaten while the older one is
-//! merely silent, because containers keep running when their router stops.
+//! The first rule has one exception. A router that finds its lease beaten marks it as *yielded*.
+//! That lease stays beaten even if the router of the older one falls silent, because containers
+//! keep running when their router stops.
 //!
-//! A record from the directory file may be older than this router's own state, and may list leases
-//! that have ended. It counts as silent until its router is heard, and reserves no address.
+//! A *cached* record, which the previous run has saved to disk, may be older than this router's own
+//! state, and may list leases that have ended. It counts as silent until its router is heard, and
+//! reserves no address.
 //!
 //! The verdict compares only what the records say, never the local clock. Routers that have the
 //! same records and reach the same peers therefore agree, and a wrong clock can only change which
@@ -177,7 +179,7 @@ impl Arbiter {
         }
 
         let winner = self.winner(address);
-        // An uncontested lease is no decision, and a cluster has tens of thousands.
+        // Log only conflicts: a cluster has tens of thousands of uncontested leases.
         if is_contested != was_contested || (is_contested && winner != former) {
             let winner = winner.map(tracing::field::display);
             tracing::debug!(%address, winner, claims, "lease verdict");

@@ -48,7 +48,8 @@ pub struct Vote {
 }
 
 impl Vote {
-    /// Opens a ballot higher than the last promised one.
+    /// Opens a ballot higher than the last promised one. The caller (`election.rs`) has passed the
+    /// other votes to `follow` first, so that is the highest ballot that it has seen.
     pub(crate) fn propose(&mut self, me: PeerName) {
         let round = self
             .promised

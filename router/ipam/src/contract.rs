@@ -1,4 +1,7 @@
 //! The settings, errors, status and saved state of the allocator.
+//!
+//! The *ring* maps each address to the router that owns it (`ring.rs`). *Ring bootstrap* is the
+//! election that creates it (`election.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -25,7 +28,8 @@ pub enum IpamError {
     /// There is no ring yet; retry the call.
     #[error("no addresses yet: {0}")]
     NotReady(Obstacle),
-    /// The call is waiting for the event that the text describes. Retry the call.
+    /// The call is waiting for the event that the text describes. Retry the call. The message says
+    /// "timed out" because it is meant for a caller that has stopped retrying.
     #[error("timed out waiting for {0}")]
     Waiting(String),
     /// All addresses of this subnet are in use.

@@ -1,9 +1,13 @@
 //! Ring bootstrap: founds a cluster by consensus when the first address is requested.
 //!
-//! A cluster is founded once. A router with any trace of a cluster neither proposes nor votes,
-//! because the cluster may still exist where the router cannot see it. It still counts when the
-//! others compute their majority. The only exception is a change of the address range, after which
-//! the members elect a new ring for their cluster.
+//! A cluster is founded once. A router with any trace of a cluster, such as its ID or a lease in
+//! the range (see `Allocator::is_voter`), neither proposes nor votes, because the cluster may still
+//! exist where the router cannot see it. It still counts when the others compute their majority.
+//! The only exception is a change of the address range, after which the members elect a new ring
+//! for their cluster.
+//!
+//! The protocol is Paxos: `consensus.rs` defines ballots, votes and decrees. The lists of votes
+//! here leave out this router's own, so the counts add one.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -28,7 +32,7 @@ const BALLOT_TIMEOUT: std::ops::Range<u64> = 4_000..8_000;
 /// How long a router without configured peers listens after its start before it votes. It may be
 /// the reinstalled first host of a cluster, whose members dial it every second.
 const LISTEN_TIME: Duration = Duration::from_millis(1_500);
-/// The maximum number of voters.
+/// The most voters that are remembered, which bounds the saved state.
 const VOTER_LIMIT: usize = 4096;
 
 /// This router's part in the ring bootstrap: its vote, the known voters and the timers.

@@ -39,6 +39,7 @@ impl Heirs {
         match living {
             Some(heir) if heir == me => true,
             Some(heir) if members.get(heir).is_some_and(|heir| heir.is_of(cluster)) => false,
+            // The chain has no living heir, or one that is not known to have this cluster's ring.
             Some(_) | None => members.reachable_in(cluster).all(|(name, _)| me < name),
         }
     }

@@ -13,7 +13,8 @@ use super::{published::AllocatorEntries, ring::Segment};
 pub struct Member {
     /// The router's human-readable name.
     pub nickname: String,
-    /// Whether the router has the cluster secret, so that its word alone changes the ring.
+    /// Whether the router has the cluster secret, so that some changes of ownership are accepted
+    /// from its record alone (`Ownership::is_credible`).
     pub is_admin: bool,
     /// Since when the router has been continuously reachable; `None` if it is unreachable.
     pub reachable_since: Option<Instant>,
@@ -129,6 +130,7 @@ impl Members {
     /// Whether a router is known to have another address range or another cluster, so that it does
     /// not use our ring. While a range is being widened, both ranges share the ring.
     pub(super) fn is_foreign(&self, name: PeerName, cluster: ClusterId) -> bool {
+        // A router without a record may still use our ring, so an heir must wait for it.
         let Some(member) = self.all.get(&name) else {
             return false;
         };

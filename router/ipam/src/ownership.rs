@@ -14,8 +14,9 @@
 //! departed, reachable or not, have acknowledged it.
 //!
 //! One member must not be able to steal addresses, so an address changes owner only if its owner or
-//! a majority of the cluster declares the change. An admin's word is enough, except in favour of
-//! another member, which may have misled it.
+//! a majority of the cluster declares the change. The record of an *admin* (a router with the
+//! cluster secret) is enough too, if the new owner is an admin or this router. Any other new owner
+//! may have misled the admin.
 
 use std::collections::BTreeSet;
 
@@ -28,7 +29,8 @@ use super::{
     ring::{Assignment, Epoch, Ring, Segment},
 };
 
-/// When this router owns more ring segments than this, it merges adjacent ones.
+/// When this router owns more ring segments than this, it merges adjacent ones. Each segment is an
+/// entry in its record, but a merge must be gossiped too.
 const SEGMENT_LIMIT: usize = 64;
 
 /// The ring of one cluster, and the segments of it that this router publishes.
@@ -78,8 +80,9 @@ impl Ownership {
         all.segments()
     }
 
-    /// Merges the segments that the members of our cluster publish, and those that this router has
-    /// `recalled`. Returns whether the ring changed.
+    /// Merges the segments that the members of our cluster publish, and the `recalled` ones: those
+    /// of other owners in the records of this router's earlier runs. Returns whether the ring
+    /// changed.
     pub(super) fn follow(&mut self, members: &Members, recalled: &[Segment]) -> bool {
         let mut updates: Vec<_> = recalled.iter().map(|segment| (self.me, segment)).collect();
         for (author, member) in members.all_in(self.cluster) {
@@ -159,7 +162,9 @@ impl Ownership {
         }
 
         // A departed router's grant has arrived after we acknowledged its heir, who may already use
-        // the addresses.
+        // the addresses. If the grant is to this router, it becomes pending too, and so needs that
+        // heir's acknowledgement. An unchanged fence (`ring.rs`) tells such a grant from the heir's
+        // confirmation.
         let is_late = current.is_some_and(|acknowledged| {
             acknowledged.is_pending()
                 && acknowledged.assignment.epoch.fence == part.assignment.epoch.fence
@@ -300,8 +305,8 @@ impl Ownership {
         self.reminders = reminders;
     }
 
-    /// Whether the other owners of `span` know all that they own of it. If not, a grant is still in
-    /// flight.
+    /// Whether every other router that owns a part of `span` has published that part. If not, a
+    /// grant is still in flight.
     pub(super) fn is_known_to_owners(&self, span: Span, members: &Members) -> bool {
         let is_known = |segment: &Segment| {
             segment.assignment.owner == self.me || self.is_confirmed(segment, members)
@@ -309,7 +314,8 @@ impl Ownership {
         self.ring.segments_in(span).iter().all(is_known)
     }
 
-    /// Whether the owner's record shows that the owner has saved this segment.
+    /// Whether the owner's record shows that the owner has saved this segment. This is unrelated to
+    /// `confirm`, which ends the pending state.
     fn is_confirmed(&self, segment: &Segment, members: &Members) -> bool {
         let Some(owner) = members
             .get(segment.assignment.owner)

@@ -1,4 +1,7 @@
 //! The local address pool: the leases on this host, and the owned addresses that are free.
+//!
+//! A router *owns* what the ring assigns to it, and *lists* the addresses in use on its host in its
+//! record. The *keeper* of a listed address is the router whose lease wins (`arbiter.rs`).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::Ipv4Addr;
@@ -47,7 +50,8 @@ pub(super) struct Pool {
     /// The addresses that were in use on hosts when those were removed, oldest first. Such a host
     /// may still be running.
     pub(super) abandoned: VecDeque<u32>,
-    /// The addresses that only cached records list. Those leases may have ended.
+    /// The addresses that only cached records list: those from disk, whose routers have not been
+    /// heard since. Those leases may have ended.
     doubtful: BTreeSet<u32>,
     /// Addresses that can be claimed explicitly but are never allocated automatically.
     pub(super) reserved: BTreeSet<u32>,
@@ -105,7 +109,8 @@ impl Pool {
         }
     }
 
-    /// Returns the addresses of `space` that an allocation from `subnet` may take.
+    /// Returns the addresses of `space` that an allocation from `subnet` may take: all but the
+    /// static block, unless the subnet lies inside it.
     pub(super) fn dynamic(&self, space: &Space, subnet: Span) -> Space {
         let mut dynamic = space.clone();
         // The static block starts the range, so a subnet that ends in it lies wholly inside it.
@@ -147,7 +152,7 @@ impl Pool {
             Some(keeper) => self.listed.insert(address, keeper),
             None => self.listed.remove(&address),
         };
-        // A record lists the address again, so its use is no longer a guess.
+        // A record lists the address again, so `listed` protects it for as long as it is in use.
         if before.is_none() && keeper.is_some() {
             self.abandoned.retain(|abandoned| *abandoned != address);
         }

@@ -61,7 +61,8 @@ pub struct Query {
 /// Identifies a query by its requester and a random number.
 pub type QueryId = (PeerName, u64);
 
-/// An owner's answer that it has no addresses to grant for a query.
+/// An owner's answer that it has no more addresses to grant for a query. It also follows the grant
+/// of a block.
 pub struct Denial;
 
 impl RecordEntry for AllocatorSummary {
@@ -129,7 +130,8 @@ impl AllocatorEntries {
     }
 
     /// Whether the difference from `other` is too small to gossip: only the number of free
-    /// addresses differs, by at most a factor of two.
+    /// addresses differs, by at most a factor of two. A change to or from zero is therefore always
+    /// gossiped.
     pub fn is_similar_to(&self, other: &Self) -> bool {
         let one = self.summary.free;
         let two = other.summary.free;

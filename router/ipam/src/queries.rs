@@ -39,6 +39,7 @@ pub(super) const QUERY_LIMIT: usize = 256;
 /// An open query of this router.
 #[derive(Clone, Debug)]
 struct OpenQuery {
+    /// The random ID under which the query is published, and to which denials refer.
     number: u64,
     asked: BTreeSet<PeerName>,
     /// When another owner is asked, if those asked so far have not answered.
@@ -103,6 +104,7 @@ impl Queries {
         rng: &mut Xoshiro256PlusPlus,
         now: Instant,
     ) -> Progress {
+        // The caller retries, and gets its query once another has closed.
         if self.0.len() >= QUERY_LIMIT && !self.0.contains_key(&goal) {
             return Progress::Waiting {
                 unreachable: Vec::new(),
@@ -136,7 +138,8 @@ impl Queries {
         }
         query.is_stalled = donors.is_empty();
 
-        // Addresses without a known owner, and pending ones, may still turn out to be free.
+        // Addresses without a known owner, and inherited ones that are not usable yet, may still
+        // turn out to be free.
         let is_settled = owners.values().sum::<u64>() == goal.span().size()
             && ownership.ring().pending_in(goal.span()).is_empty();
         // An owner's denial is outdated if another owner has granted it addresses since.
@@ -146,7 +149,8 @@ impl Queries {
             && ownership.is_known_to_owners(goal.span(), members)
         {
             // An owner grants only once for each query, so one that still reports free addresses is
-            // asked anew.
+            // asked again under a new number. The reported counts cover the whole range, so they
+            // say nothing about a smaller subnet.
             let is_whole_range = ownership.ring().owners_in(Span::ALL) == owners;
             let has_free = |owner: &PeerName| {
                 members
@@ -165,7 +169,8 @@ impl Queries {
         donors.sort_unstable_by_key(|donor| (Reverse(donor.free), donor.name));
         query.ask_next(&donors, now);
 
-        // Beside an unreachable owner, one that reports no free address is not worth naming.
+        // This list is for the error message. If an owner is unreachable, leave out those that
+        // report no free address, because waiting for them will not help.
         let asked = donors
             .iter()
             .filter(|donor| query.asked.contains(&donor.name))
@@ -257,8 +262,9 @@ impl Answers {
                     self.granted.insert(query);
                 }
 
-                // After a grant, a denial says that no more will come. The requester may regard the
-                // block as abandoned, and then needs that answer to go on.
+                // After a grant, a denial says that no more will come. If a removed host has used
+                // the granted addresses, the requester takes them only after all reachable owners
+                // have denied its query (`Allocator::choose`).
                 if is_block {
                     self.denied.insert(query);
                 }
@@ -291,7 +297,8 @@ fn choose(goal: Goal, requester: PeerName, ownership: &Ownership, pool: &Pool) -
                 .into_iter()
                 .map(Span::size)
                 .sum();
-            // Abandoned and doubtful addresses are granted only if no others are left.
+            // Addresses that another host may still use (see `Pool::preferred`) are granted only if
+            // no others are left.
             [&pool.preferred, &pool.free].iter().find_map(|space| {
                 pool.dynamic(space, subnet.into())
                     .donation(subnet.into(), owned.max(FIRST_GRANT))

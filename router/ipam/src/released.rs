@@ -9,7 +9,9 @@ use super::{address::Span, space::Space};
 /// close together.
 const REMEMBERED: usize = 256;
 
-/// The addresses most recently released on this host, oldest first. They are not in the snapshot.
+/// The addresses most recently released on this host, oldest first. They are not in the snapshot:
+/// after a restart, the router passes those of its stopped containers to
+/// `Allocator::note_released`.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Released(VecDeque<u32>);
 

@@ -1,5 +1,6 @@
 //! The ring: a CRDT that maps each address to its [`Assignment`]. It has gaps until all records
-//! have arrived.
+//! have arrived. The name comes from Weave: nothing wraps around. The diagram writes an epoch as
+//! `fence.grant`.
 //!
 //! ```text
 //! 10.32.0.0 ......... 10.32.0.63  10.32.0.64 ........ 10.32.0.95  10.32.0.96 ...
@@ -11,10 +12,11 @@
 //! commutative and idempotent.
 //!
 //! Only the owner increments the grant counter of its addresses. The addresses of a departed peer
-//! change owner in two steps. The heir first increments the bid counter, which makes the assignment
-//! *pending*: it cannot be used, and any grant that the departed peer has made supersedes it. Once
-//! all peers have acknowledged the pending assignment, the heir increments the fence counter, which
-//! overrides every grant that the departed peer may still make.
+//! change owner in two steps. The peer that takes them over, its *heir* (`heirs.rs`), first
+//! increments the bid counter, which makes the assignment *pending*: it cannot be used, and any
+//! grant that the departed peer has made supersedes it. Once all peers have acknowledged the
+//! pending assignment, the heir increments the fence counter, which overrides every grant that the
+//! departed peer may still make.
 
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
@@ -205,7 +207,7 @@ impl Ring {
             .collect()
     }
 
-    /// The segments that a peer owns.
+    /// The segments that a peer owns, including pending ones.
     pub(crate) fn segments_of(&self, owner: PeerName) -> Vec<Segment> {
         self.segments()
             .into_iter()
@@ -213,7 +215,7 @@ impl Ring {
             .collect()
     }
 
-    /// The number of addresses that each owner has inside a span.
+    /// The number of addresses that each owner has inside a span, including pending ones.
     pub(crate) fn owners_in(&self, span: Span) -> BTreeMap<PeerName, u64> {
         let mut owners = BTreeMap::new();
         for segment in self.segments_in(span) {

@@ -169,7 +169,8 @@ impl Schema for Lease {
             Some(wire::Lessee::Container(())) => Lessee::Container,
             Some(wire::Lessee::Bridge(())) => Lessee::Bridge,
             Some(wire::Lessee::External(external)) => Lessee::External(external.id),
-            // The address is in use, whatever uses it.
+            // A kind of lessee that this version does not know. The lease must stay readable, or
+            // its address would look free.
             None => Lessee::External(None),
         };
         Ok(Self {

@@ -61,6 +61,7 @@ impl Sharing {
         let others = members
             .reachable_in(ownership.cluster)
             .filter(|(name, _)| owners.contains_key(name));
+        // One peer with a sizeable share is enough for the cluster to survive this router.
         if size < SMALLEST_RESERVE || others.clone().any(|(name, _)| owners[&name] >= size / 4) {
             return None;
         }

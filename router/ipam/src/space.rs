@@ -7,7 +7,7 @@ use rangemap::RangeInclusiveSet;
 
 use super::address::Span;
 
-/// The free addresses of this peer.
+/// A set of addresses, which the methods call *free*. `Pool` also keeps all owned addresses in one.
 #[derive(Clone, Default, Debug, PartialEq, Eq)]
 pub struct Space {
     free: RangeInclusiveSet<u32>,

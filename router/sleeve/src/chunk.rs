@@ -75,8 +75,8 @@ pub enum Control {
     LaneProbe(u8),
     /// Acknowledges a lane probe.
     LaneAck(u8),
-    /// Limits a gateway to this many thousandths of the sender's downlink, because others use it
-    /// too.
+    /// Tells the receiving gateway how many thousandths of the sender's downlink it may fill, while
+    /// other gateways send there too (`dataplane/downlink.rs`).
     Share(u16),
 }
 
@@ -157,6 +157,7 @@ impl FrameHeader {
         let fragment_flag = if self.fragment.is_some() { FRAGMENT } else { 0 };
         let vnet_flag = if self.vnet.is_some() { VNET } else { 0 };
         out.push(FRAME << 4 | fragment_flag | vnet_flag);
+        // The length never saturates: `Transmit::add_frame` fragments frames to the path MTU.
         out.extend(u16::try_from(bytes.len()).unwrap_or(u16::MAX).to_be_bytes());
         if let Some(fragment) = self.fragment {
             out.extend(fragment.id.to_be_bytes());

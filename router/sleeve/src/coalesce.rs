@@ -31,6 +31,7 @@ pub(crate) fn coalesce(frames: &[OwnedFrame], out: &mut Vec<u8>) -> Option<(usiz
     };
     let ip = IpHeader::parse(first).filter(|ip| can_start_run(first, ip, (*vnet).into()))?;
     let headers = ip.transport + UDP_HEADER;
+    // Not zero: `can_start_run` requires a payload.
     let size = first.len() - headers;
     let candidates = frames.iter().take(SEGMENTS.min(PAYLOAD / size)).zip(0..);
     let count = candidates

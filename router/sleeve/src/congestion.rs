@@ -1,9 +1,10 @@
 //! Detects that a gateway fills a queue in the network, and measures the rate at which that queue
 //! drains.
 //!
-//! The sign is that the RTT of all links to other sites has grown since the gateway last sent half
-//! as much. If only some have, or the gateway receives more than it sends, the bottleneck may be at
-//! the other end.
+//! The detector compares the RTT of each link to another site with a baseline: its RTT when the
+//! gateway last sent at less than half of its current rate. It reports a queue only if all have
+//! grown, and the gateway sends more than it receives. Otherwise the bottleneck may be at the other
+//! end.
 
 use crate::rate::Rate;
 use std::{
@@ -17,7 +18,8 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// The number of samples that are kept, and how many in a row must show the queue.
 const KEPT: usize = 300;
 const LOADED: usize = 4;
-/// The growth of the RTT that counts as a queue.
+/// The growth of the RTT that counts as a queue. A lower value finds shorter queues, but may take
+/// jitter for one.
 const GROWTH: Duration = Duration::from_millis(30);
 
 /// A standing queue between a gateway and the other sites.
@@ -64,6 +66,7 @@ impl Detector {
 
     /// Adds a sample. Returns the congestion that the latest samples show.
     pub(crate) fn add(&mut self, sample: Sample) -> Option<Congestion> {
+        // A router without a working link to another site does not grow its history.
         if self.0.len() == KEPT || sample.round_trips.is_empty() {
             self.0.pop_front();
         }

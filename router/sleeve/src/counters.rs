@@ -15,7 +15,8 @@ pub struct SessionCounters {
     pub used: Option<Path>,
     /// All measured paths.
     pub paths: Vec<PathCounters>,
-    /// The number of open lanes to the peer.
+    /// The number of lanes (UDP source ports) from which the peer can be reached, including the
+    /// main port.
     pub lanes: usize,
     /// The number of completed handshakes.
     pub handshakes: u64,

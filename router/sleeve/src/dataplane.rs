@@ -15,7 +15,8 @@
 //! copy. In front of a slow link, frames and relayed datagrams wait between steps 2 and 3
 //! (`egress.rs`).
 //!
-//! A peer that has named its multicast groups gets no other streams (`groups.rs`).
+//! A peer that has announced its multicast groups gets only these and the link-local ones
+//! (`groups.rs`).
 //!
 //! Each router has one [`Dataplane`]. It knows nothing about the mesh: the control plane sends it
 //! [`Command`]s and receives [`Event`]s.
@@ -67,7 +68,7 @@ use weft_mac::MacAddr;
 /// The size of an Ethernet header (destination, source and EtherType), in bytes.
 const ETHERNET_HEADER: usize = 14;
 /// The number of idle peers whose MTU and lanes a starting router probes each second. The probes
-/// take ten times the packets of a handshake, and would delay those with the other peers.
+/// take ten times the packets of a handshake, and would delay the handshakes with the other peers.
 const PROBED_PER_SECOND: usize = 64;
 
 /// The initial configuration of the data plane.
@@ -153,8 +154,9 @@ impl Dataplane {
         self
     }
 
-    /// Starts a batch of the worker with the index `thread`, which is also its lane. `done` holds
-    /// the outputs of earlier batches; their buffers are recycled, leaving it empty.
+    /// Starts a batch of the worker with the index `thread`, which is also its lane (its UDP source
+    /// port, see `paths/lanes.rs`). `done` holds the outputs of earlier batches; their buffers are
+    /// recycled, leaving it empty.
     pub fn begin_batch(&mut self, thread: u8, done: &mut Outputs) {
         self.batch.thread = thread;
         for (frame, _) in done.frames.drain(..) {
@@ -224,6 +226,8 @@ impl Dataplane {
             .get_mut(&data.peer)
             .ok_or(RejectReason::UnknownIndex)?;
         session.receive(data, &mut self.batch)?;
+        // Only frames count as load on an inter-site link. A control chunk has a datagram of its
+        // own, so the first chunk decides.
         if session.paths.is_inter_site()
             && matches!(Chunks::new(data.chunks).next(), Some(Ok(Chunk::Frame(..))))
         {
@@ -296,8 +300,8 @@ impl Dataplane {
         Ok(())
     }
 
-    /// Whether this is a datagram with frames that this router would relay. Only those are worth
-    /// queueing.
+    /// Whether this is a datagram with frames that this router would relay. The worker queues only
+    /// those: control traffic must not wait, and an invalid datagram is rejected at once.
     pub fn is_transit(&self, from: SocketAddr, header: &RelayHeader) -> bool {
         header.flow != CONTROL_FLOW && self.addresses.next_hop(header, from).is_ok()
     }
@@ -388,6 +392,7 @@ impl Dataplane {
             }),
             Destination::Peer(peer, path) => self.addresses.route(path, peer),
         };
+        // Without an address for the first hop, the message is dropped. The initiator retries.
         if let Some(route) = route {
             self.mac1_check.record_sent(message);
             self.batch.send_datagram(route, message);
@@ -400,6 +405,7 @@ impl Dataplane {
         peer: PeerName,
         change: impl FnOnce(&mut MeasuredPaths, &PeerAddresses),
     ) {
+        // Counted from the start of the data plane, so a session created much later probes at once.
         let probes_from = self.config.epoch
             + Duration::from_secs((self.sessions.len() / PROBED_PER_SECOND) as u64);
         let session = self.sessions.entry(peer).or_insert_with(|| {

@@ -4,7 +4,8 @@ use crate::ip::{IpHeader, SCTP, TCP, UDP};
 use foldhash::quality::FixedState;
 use std::hash::{BuildHasher, Hash};
 
-/// The number of fragmented IP packets whose ports are remembered.
+/// The number of fragmented IP packets whose ports are remembered. Any other packet's later
+/// fragments are hashed without ports, and may be reordered.
 const FRAGMENTED: usize = 16;
 
 /// Hashes frames by their 5-tuple, or by their MAC addresses if they are not IP.

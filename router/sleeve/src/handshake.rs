@@ -107,6 +107,7 @@ pub struct Handshakes {
 /// An outgoing handshake in progress.
 struct Attempt {
     noise_key: [u8; 32],
+    /// The paths to try in rotation; never empty.
     paths: Vec<Path>,
     tries: usize,
     /// When the next initiation is due.
@@ -381,8 +382,8 @@ impl Handshakes {
         }
         .write();
 
-        // While the cluster secret is rotated, the peer may not have the active one, so each round
-        // tries another.
+        // While the cluster secret is rotated, the peer may not have the active one, so each pass
+        // through the paths makes `mac1` with another.
         let secret = attempt.tries / attempt.paths.len();
         let check = Mac1Check::new(&attempt.noise_key, psk);
         let cookie = cookie.as_ref().map(|cookie| &cookie.value);
@@ -396,6 +397,7 @@ impl Handshakes {
             mac1,
             handshake,
         });
+        // The cap on the exponent only prevents an overflow. `LAST_RETRY` is reached before it.
         let backoff = FIRST_RETRY * (1 << attempt.tries.min(8));
         attempt.next = kept_until.max(now + backoff.min(LAST_RETRY));
         attempt.tries += 1;
@@ -436,8 +438,9 @@ impl Handshakes {
             return Err(HandshakeError::OtherBoot);
         }
 
-        // A clone's initiation, accepted while the peer was unreachable, must not outrank those of
-        // the running peer.
+        // Compare only with an initiation from the peer's current boot ID. One from a cloned
+        // machine, accepted while the peer was unreachable, could make the peer's own look like
+        // replays.
         let newest = self
             .newest
             .get(&peer)

@@ -9,8 +9,8 @@ pub(crate) const SAMPLE: usize = 256;
 const KEPT: usize = SAMPLE + 64;
 /// Heartbeats older than this are discarded as stale.
 const LIFETIME: Duration = Duration::from_secs(30);
-/// The maximum number of consecutive lost heartbeats that count as packet loss. A longer run
-/// indicates an outage.
+/// The maximum number of consecutive lost heartbeats that count as packet loss. The rest of a
+/// longer run is an outage, and is not counted as lost.
 const LONGEST_RUN: usize = 4;
 /// The number of most recent heartbeats that are examined for `Summary::lost_recently`.
 const RECENT: usize = 32;
@@ -42,7 +42,8 @@ pub(crate) struct Summary {
 /// The last heartbeats of one path.
 #[derive(Default)]
 pub(crate) struct HeartbeatHistory {
-    /// The heartbeats sent, newest first.
+    /// The heartbeats sent, newest first. Their sequence numbers are consecutive, so the one at
+    /// index `i` has `sequence - i`.
     heartbeats: VecDeque<SentHeartbeat>,
     /// The sequence number of the newest heartbeat.
     sequence: u32,

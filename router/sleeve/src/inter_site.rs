@@ -1,11 +1,11 @@
 //! Software segmentation and MSS clamping for inter-site paths, which have packet loss and high
 //! latency.
 //!
-//! With GSO, the kernel delivers several TCP segments as one frame. Fragment boundaries do not
-//! match segment boundaries, so one lost datagram damages two segments. That matters little within
-//! a site, but on a high-latency path every loss slows TCP down. There, sleeve splits the frame
-//! into its segments and sends each in its own datagram. To make the segments fit, it clamps the
-//! MSS in SYN packets to other sites.
+//! With GSO, the kernel delivers several TCP segments as one frame. Sleeve fragments that frame to
+//! the path MTU. Fragment boundaries do not match segment boundaries, so one lost datagram damages
+//! two segments. That matters little within a site, but on a high-latency path every loss slows TCP
+//! down. There, sleeve splits the frame into its segments and sends each in its own datagram. To
+//! make the segments fit, it clamps the MSS in SYN packets to other sites.
 
 use super::{
     chunk::NEEDS_CHECKSUM,
@@ -65,6 +65,7 @@ pub(crate) fn prepare(
             bytes: scratch,
             ..frame
         }),
+        // A frame with a malformed TCP header is forwarded unchanged, as a switch would do.
         Ok(false) | Err(Unfinishable) => send(frame),
     }
 }

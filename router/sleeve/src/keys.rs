@@ -121,7 +121,8 @@ struct KeyPair {
     send_index: u32,
     suite: Suite,
     sealer: Cipher,
-    /// The number of datagrams sent, per lane.
+    /// The number of datagrams sent, per lane (UDP source port). The top bits of a counter are its
+    /// lane, so two lanes never share a nonce.
     sent: [u64; LANES as usize],
     /// The replay window of each lane that the peer has used.
     replay: [Option<ReplayWindow>; LANES as usize],
@@ -132,6 +133,7 @@ struct KeyPair {
     /// Whether the peer is known to have installed this key pair too.
     confirmed: bool,
     installed: Instant,
+    /// When the pair last accepted a datagram, or else when it was installed.
     received: Instant,
 }
 
@@ -252,8 +254,8 @@ impl Keys {
     }
 
     /// Whether a datagram is the newest on its lane: it has the highest counter so far, and the
-    /// peer has used no later key pair. After handshakes that have crossed, each end may send with
-    /// another pair.
+    /// peer has used no later key pair. The pair that this end sends with is irrelevant, because
+    /// after simultaneous handshakes the two ends may send with different pairs.
     pub fn is_newest(&self, header: Header) -> bool {
         let receiving = self.pairs.iter().rposition(|pair| pair.total_received > 0);
         let mut current = self.pairs.iter().skip(receiving.unwrap_or(0));

@@ -19,10 +19,12 @@ use weft_mac::MacAddr;
 const DOMINANT: usize = 8;
 /// The maximum number of floods in a capture filter.
 const MAX_FLOODS: usize = 32;
-/// How long floods are filtered at most: about as long as the frames that are already queued last.
+/// How long floods are filtered at most: about the time that it takes to forward the frames that
+/// are already queued.
 const HOLD: Duration = Duration::from_millis(50);
 
-/// Frames that a capture filter can match.
+/// A flow, in terms that a capture filter can match. "Flood" means excessive traffic here, not a
+/// bridge's flooding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Flood {
     pub source: MacAddr,

@@ -16,8 +16,8 @@
 //! to 4 follow WireGuard: initiation, response, cookie (`handshake/message.rs`) and data. Bit 0x40
 //! must stay clear, because it identifies QUIC packets, which arrive on the same port.
 //!
-//! The top four bits of the counter are the lane (`paths.rs`); each lane has its own sequence of
-//! counters.
+//! The top four bits of the counter are the lane, which stands for the sender's UDP source port
+//! (`paths/lanes.rs`); each lane has its own sequence of counters.
 //!
 //! A relayed datagram starts with a relay header (`relay.rs`). All headers are authenticated as
 //! associated data.
@@ -222,7 +222,8 @@ impl Transmit {
         }
     }
 
-    /// Sets the flow label for the frames that are added next. It has no effect on the direct path.
+    /// Sets the flow label of the relay header (`relay.rs`) for the frames that are added next. It
+    /// has no effect on the direct path.
     pub fn set_flow(&mut self, flow: u8) {
         if let Some(label) = self.route.relays.get_mut(FLOW_AT)
             && *label != flow
@@ -234,7 +235,8 @@ impl Transmit {
     }
 
     /// Packs a frame into datagrams of at most `limit` payload bytes. A larger frame is fragmented,
-    /// with frame ID `id`.
+    /// with frame ID `id`. `limit` must leave room for a fragment's header and some data, which the
+    /// lowest path MTU (`pmtu::FLOOR`) does.
     pub fn add_frame(&mut self, frame: &[u8], vnet: Option<VnetHeader>, id: u32, limit: usize) {
         let whole = FrameHeader {
             fragment: None,

@@ -72,7 +72,8 @@ pub enum PathState {
     Trying,
     /// Heartbeats are acknowledged.
     Up {
-        /// The smoothed RTT. Acks may return over a different path.
+        /// The smoothed RTT, or the recent minimum on a link between sites; at most the latest
+        /// sample. Acks may return over a different path.
         rtt: Duration,
         /// The path MTU: the largest IP packet known to get through, in bytes.
         mtu: u16,

@@ -1,5 +1,8 @@
 //! The paths to one peer. Each path is measured separately, and one is selected to carry frames.
 //! The direct path can spread its traffic over several lanes (UDP source ports).
+//!
+//! A *link* (`is_site_link`) is the direct path between the gateways of two sites. It also carries
+//! the frames that they relay for other hosts.
 
 mod lanes;
 mod measured;
@@ -47,7 +50,8 @@ pub(crate) struct MeasuredPaths {
     used_at: Option<usize>,
     next_number: u8,
     lanes: Lanes,
-    /// Until when the first probes wait, unless there is traffic.
+    /// Until when the first MTU and lane probes wait, unless traffic needs them. A starting router
+    /// staggers them, so that they do not delay its handshakes.
     deferred_until: Option<Instant>,
     last_heartbeat: Option<LastHeartbeat>,
     /// Whether to report the next heartbeat ack on the path in use.
@@ -102,7 +106,8 @@ impl MeasuredPaths {
         }
     }
 
-    /// Records outgoing frames, which earn the credit for heartbeats and probes.
+    /// Records outgoing frames. Heartbeats and probes are sent in proportion to them, so that a
+    /// quiet path has little overhead.
     pub(crate) fn record_sent(&mut self, transmit: &Transmit, batch: &mut Batch) {
         let bytes = transmit.lengths().iter().sum();
         let longest = transmit.lengths().iter().copied().max().unwrap_or(0);
@@ -178,9 +183,9 @@ impl MeasuredPaths {
         }
     }
 
-    /// Selects the path for frames and restarts its MTU discovery, because the MTU may have
-    /// decreased unnoticed while the path was unused. Frames travel in small datagrams until a
-    /// larger size is confirmed, which takes one RTT.
+    /// Selects the path for frames. Unless its MTU has just been checked, discovery restarts,
+    /// because the MTU may have decreased unnoticed while the path was unused. Frames travel in
+    /// small datagrams until a larger size is confirmed, which takes one RTT.
     pub(crate) fn use_path(&mut self, path: Option<Path>, addresses: &PeerAddresses, now: Instant) {
         let changed = self.used() != path;
         self.arrange(path, addresses, now);
@@ -317,6 +322,7 @@ impl MeasuredPaths {
         let used = self
             .in_use()
             .filter(|path| path.route.is_some() && !is_site_link);
+        // If the return path is the path in use, one ack is enough.
         if used.as_ref().is_none_or(|used| used.path != arrival.back) {
             batch.send_control(keys, &back, 0, ack, 0);
         }
@@ -383,7 +389,8 @@ impl MeasuredPaths {
         for (lane, length) in self.lanes.probe(full, batch.now) {
             batch.send_control(keys, route, lane, Control::LaneProbe(lane), length);
         }
-        // Only the ack of a heartbeat repeats a lost probe.
+        // Lane probes have no timer. Request a heartbeat, whose ack brings us back here to repeat a
+        // lost probe.
         if self.lanes.awaits_ack() {
             live.request_heartbeat(batch.now);
         }

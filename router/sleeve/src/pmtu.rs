@@ -40,9 +40,11 @@ const CHECK: Duration = Duration::from_secs(60);
 /// The interval between path MTU checks while large datagrams are being sent. It is short enough to
 /// detect a reduced MTU before TCP's fourth retransmission, 3 s after the first loss.
 const BUSY_CHECK: Duration = Duration::from_secs(1);
-/// The bytes of traffic that pay for one byte of such a check.
+/// Traffic earns *credit* in bytes, and a check at that interval costs this many times the size of
+/// its probe. That bounds the overhead of probing.
 const TRAFFIC_PER_CHECK: usize = 8;
-/// The most checks that earlier traffic pays for. A black hole leaves only TCP's retransmissions.
+/// The maximum credit, in checks. Some must be saved up, because after an MTU reduction TCP sends
+/// only retransmissions, which earn too little.
 const SAVED_CHECKS: usize = 4;
 /// The bytes per second that checks take on a path with less traffic.
 const SPARSE_RATE: u32 = 200;
@@ -129,7 +131,7 @@ impl PathMtu {
         matches!(self.phase, Phase::Settled | Phase::Checking)
     }
 
-    /// Whether the search has converged, and its result is older than that of a busy path would be.
+    /// Whether the search has converged, and the last round began at least `BUSY_CHECK` ago.
     pub(crate) fn is_stale(&self, now: Instant) -> bool {
         self.is_settled() && now >= self.checked + BUSY_CHECK
     }
@@ -150,12 +152,14 @@ impl PathMtu {
     /// that has brought the next check forward.
     pub(crate) fn sent(&mut self, bytes: usize, largest: usize, now: Instant) -> bool {
         self.credit = (self.credit + bytes).min(SAVED_CHECKS * self.check_cost());
+        // Small packets would survive a reduced MTU, so they cause no check.
         if self.phase != Phase::Settled || largest <= START.min(self.usable / 2).into() {
             return false;
         }
         let interval = if self.credit >= self.check_cost() {
             BUSY_CHECK
         } else {
+            // The time in which `SPARSE_RATE` allows one probe of `usable` bytes.
             Duration::from_secs(self.usable.into()) / SPARSE_RATE
         };
         let due = now.max(self.checked + interval);
@@ -281,6 +285,7 @@ impl PathMtu {
         if let Some(failed) = self.waiting.first() {
             self.high = self.high.min(*failed);
         }
+        // No probe was acknowledged, so even `START` may be too large.
         if self.low == FLOOR && self.phase == Phase::Searching && self.usable > FLOOR {
             self.usable = FLOOR;
         }

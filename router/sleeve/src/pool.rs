@@ -57,8 +57,9 @@ impl FramePool {
         buffer
     }
 
-    /// Returns the contents of `buffer`, which keeps its capacity. Only contents of a smaller size
-    /// class are copied.
+    /// Returns the contents of a receive buffer, and leaves the caller a buffer of the same size
+    /// class. Contents that fit a smaller class are copied. Otherwise the buffer is swapped for an
+    /// empty one.
     pub(crate) fn detach(&mut self, buffer: &mut Vec<u8>) -> Vec<u8> {
         if class(buffer.len()) < class(buffer.capacity()) {
             return self.copy(buffer);

@@ -37,7 +37,8 @@ use weft_gossip::PeerName;
 /// one.
 const PACKET_COST: usize = 900;
 /// The cost at which a batch is complete. It bounds how long a sparse flow waits: 1.4 ms at 3
-/// Gbit/s. A quarter of it halves the RTT under load, but costs about 7 % of the throughput.
+/// Gbit/s. A value a quarter as large halves the RTT under load, but costs about 7 % of the
+/// throughput.
 pub(crate) const BATCH_COST: usize = 512 << 10;
 /// The maximum memory of the queued packets, in bytes. Only bursts and flows that ignore CoDel
 /// reach it.
@@ -98,7 +99,8 @@ struct Queued {
     since: Instant,
 }
 
-/// The queues of all sources, each with the queues of its flows.
+/// The queues of all sources, each with the queues of its flows. `SHARE` is the quantum of both
+/// levels.
 type Sources<const SHARE: usize> = Fair<Fair<Codel, SHARE>, SHARE>;
 
 /// A source, and a flow of that source.
@@ -158,6 +160,7 @@ impl FlowQueue {
             since: now,
         };
         self.bypass.push((key, queued));
+        // While `sources` has packets, new ones must join them, or they would overtake their flow.
         if self.bypass_cost > BATCH_COST || self.sources.memory() > 0 {
             for (key, queued) in self.bypass.drain(..) {
                 self.sources.push(key, queued);

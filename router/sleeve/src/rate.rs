@@ -31,8 +31,8 @@ impl Rate {
         Self((self.0 * u64::from(thousandths) / 1000).clamp(*RANGE.start(), self.0))
     }
 
-    /// Returns the rate of `bytes` in `time`, rounded down to two digits; `None` if it is out of
-    /// range.
+    /// Returns the rate of `bytes` in `time`, rounded down to two significant digits; `None` if it
+    /// is out of range.
     pub(crate) fn of(bytes: u64, time: Duration) -> Option<Self> {
         let bits =
             u64::try_from((u128::from(bytes) * 8_000_000).checked_div(time.as_micros())?).ok()?;

@@ -1,11 +1,11 @@
 //! Reassembles fragmented frames.
 //!
 //! Each peer has its own reassembler, so one peer cannot exhaust another's buffer space. Fragments
-//! may arrive in any order; overlapping ones are rejected. The frames of one *sequence* (a lane, or
-//! a relayed flow) travel in order. So when a frame completes, incomplete earlier frames of its
-//! sequence that are at least [`REORDER_TOLERANCE`] old have lost a fragment. They are abandoned,
-//! and their usable TCP data is delivered. A frame without a successor is abandoned after
-//! [`TIMEOUT`].
+//! may arrive in any order; overlapping ones are rejected. The frames of one *sequence* (those from
+//! one UDP source port of the peer, or with one flow label if they are relayed) travel in order. So
+//! when a frame completes, incomplete earlier frames of its sequence that are at least
+//! [`REORDER_TOLERANCE`] old have lost a fragment. They are abandoned, and their usable TCP data is
+//! delivered. A frame without a successor is abandoned after [`TIMEOUT`].
 
 use super::{
     RejectReason,
@@ -28,6 +28,7 @@ const MAX_RANGES: usize = 32;
 /// The incomplete frames of one peer.
 #[derive(Default)]
 pub struct Reassembler {
+    /// Oldest first, on which `expire` and `abandon_earlier` rely.
     frames: Vec<PartialFrame>,
     lost: u64,
 }
@@ -51,6 +52,8 @@ impl Reassembler {
     }
 
     /// Adds a frame or fragment of `sequence`. Completed frames are appended to [`Batch::frames`].
+    /// The parser (`chunk.rs`) has checked that a fragment lies within its frame, and the frame
+    /// within `MAX_FRAME`.
     ///
     /// # Errors
     /// If a fragment conflicts with earlier ones, or leaves too many gaps in its frame.
@@ -103,6 +106,7 @@ impl Reassembler {
         };
         for mut lost in self.frames.extract_if(..before, is_lost) {
             self.lost += 1;
+            // The frame has no offloads, or has lost its first fragment and with it the headers.
             let Some(vnet) = lost.vnet else { continue };
             lost.bytes.resize(lost.total as usize, 0);
             // Errors are ignored: a frame that does not match its virtio-net header cannot be

@@ -83,6 +83,7 @@ impl RelayHeader {
     /// Appends the header to a datagram under construction.
     pub fn write(&self, out: &mut Vec<u8>) {
         out.push(Kind::Relayed.byte());
+        // Always one byte, because a path has at most `MAX_RELAYS`.
         out.extend(u8::try_from(self.path.relays().len()));
         out.push(self.flow);
         for name in self.hops() {

@@ -36,9 +36,10 @@ pub enum Source {
 
 /// The underlay addresses of all peers.
 ///
-/// The table follows a peer that roams. But two routers never change addresses at the same instant,
-/// so each would follow the other back to the address that it has just left. A peer is therefore
-/// followed neither to its `previous` address nor to an `unused` one.
+/// The table *follows* a peer that roams: it adopts the source address of the peer's newest
+/// datagram. But when two routers move to another pair of addresses, one does so first, and the
+/// other's datagrams from the old address would pull it back. A peer is therefore followed neither
+/// to its `previous` address nor to an `unused` one.
 #[derive(Debug)]
 pub struct PeerAddresses {
     me: PeerName,
@@ -65,7 +66,8 @@ pub fn udp_overhead(to: SocketAddr) -> u16 {
 }
 
 impl Route {
-    /// The route from `sender` to `receiver` on a path whose first hop is `to`.
+    /// The route from `sender` to `receiver` on a path whose first hop is `to`. Its flow label is
+    /// that of control traffic, which `Transmit::set_flow` replaces for frames.
     pub fn new(sender: PeerName, path: Path, receiver: PeerName, to: SocketAddr) -> Self {
         let mut relays = Vec::new();
         if !path.is_direct() {

@@ -140,6 +140,7 @@ impl Session {
         transmit.egress = egress;
         transmit.gateway = (egress == Egress::Uplink).then_some(hop);
         let lane = self.paths.choose_lane(batch.thread, batch.now);
+        // The datagrams are dropped if the key has reached its hard limit (`Keys::reserve`).
         let Some(transmit) = transmit.take_counters(&mut self.keys, lane) else {
             return;
         };
@@ -163,6 +164,7 @@ impl Session {
         let confirms_keys = self.keys.accept(data.header, batch.now)?;
         self.counters.received_datagrams += 1;
         self.counters.received_bytes += data.length as u64;
+        // The responder can send under the new keys only now, so test the paths at once.
         if confirms_keys {
             self.paths.ping_all(batch.now);
             batch.mark_changed(self.peer);
@@ -249,8 +251,8 @@ impl Session {
     }
 }
 
-/// The state of one batch: the output accumulated by the sessions, and the buffer pools that back
-/// it.
+/// The state of one batch, which is the work that a thread does while it holds the data plane's
+/// lock: the output accumulated by the sessions, and the buffer pools that back it.
 pub struct Batch {
     /// The number of the thread that runs the batch.
     pub thread: u8,
@@ -309,7 +311,8 @@ impl Batch {
         }
     }
 
-    /// Queues a control chunk on a lane, in its own datagram padded to `length` bytes.
+    /// Queues a control chunk on a lane, in its own datagram padded to `length` bytes. A `length`
+    /// of 0 adds no padding. Without a usable key, nothing is sent.
     pub fn send_control(
         &mut self,
         keys: &mut Keys,

@@ -1,4 +1,8 @@
 //! The allocator's part in the departure of a router: choosing an heir, and inheriting.
+//!
+//! The *heir* takes over the departed router's part of the ring, and is named in the tombstone that
+//! announces the departure (`heirs.rs`). Its claim is *pending*, and unusable, until all remaining
+//! routers have acknowledged it (`ownership.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;

@@ -18,6 +18,7 @@ impl Allocator {
         let is_new = self.election.cluster.is_none()
             && self.startup.stage.may_vote()
             && !self.pool.is_used();
+        // After a change of the range, the members of an existing cluster elect a new ring.
         is_new || self.election.range_changed
     }
 
@@ -107,8 +108,8 @@ impl Allocator {
             .election
             .with_ring(&self.members)
             .find(|(member, _)| member.is_reachable());
-        // One record alone may assign addresses to this router that it granted to a third before it
-        // lost its state.
+        // Wait for the records of all peers. If this router has lost its state, a single record may
+        // still name it as the owner of addresses that it has since granted to a third router.
         if self.startup.catch_up == CatchUp::Done
             && let Some((_, cluster)) = existing
         {
@@ -129,7 +130,7 @@ impl Allocator {
     }
 
     /// Starts the ring of a cluster. If this router has won the election, `segments` is the initial
-    /// ring.
+    /// ring. Otherwise it is empty, and `follow_records` fills the ring from the peers' records.
     fn join(&mut self, cluster: ClusterId, segments: &[Segment]) {
         self.ownership = Some(Ownership::new(self.me, cluster, segments, segments));
         self.election.end(cluster);

@@ -1,5 +1,9 @@
 //! How the allocator follows the leases that records list: it allocates none of those addresses,
 //! and the ownership of each moves to the router that keeps it.
+//!
+//! Every router *lists* the addresses in use on its host in its gossip record. The *keeper* of an
+//! address is the router whose lease wins (`arbiter.rs`). It may differ from the *owner*, to which
+//! the ring assigns the address.
 
 use std::net::Ipv4Addr;
 use std::time::Instant;
@@ -16,7 +20,8 @@ use crate::queries::QUERY_LIMIT;
 impl Allocator {
     /// Takes note of the arbiter's verdicts on the addresses in `changed`.
     ///
-    /// An address that only cached records list has no keeper, and is allocated last. If this
+    /// A *cached* record was loaded from disk, and its router has not been heard since. An address
+    /// that only such records list is *doubtful*: it has no keeper, and is allocated last. If this
     /// router owns it, its user has most likely released it since those records were saved.
     pub fn follow_leases(
         &mut self,
@@ -66,7 +71,8 @@ impl Allocator {
             return Ok(address);
         }
         let error = self.ask(Goal::Within(subnet), now);
-        // Another host may still use a last resort, so every reachable owner answers first.
+        // Any free address that is left is doubtful or was used by a removed host, so it may be in
+        // use. Take one only when no reachable owner has another to grant.
         if !self.queries.is_stalled(Goal::Within(subnet)) {
             return Err(error);
         }

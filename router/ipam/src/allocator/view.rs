@@ -80,7 +80,8 @@ impl Allocator {
             .map(|(name, member)| (name, member.entries.summary.range))
     }
 
-    /// Whether addresses can be allocated.
+    /// Whether addresses can be allocated. `Ready` does not imply that there is a ring: the first
+    /// request for an address bootstraps it.
     pub fn state(&self) -> IpamState {
         if self.ownership.is_none() {
             self.bootstrap_state()
@@ -89,7 +90,7 @@ impl Allocator {
         }
     }
 
-    /// The current address counts.
+    /// The current address counts. Without a ring, the whole range counts as free.
     pub fn status(&self) -> IpamStatus {
         let owners = self.owners();
         let owned = owners.get(&self.me).copied().unwrap_or(0);

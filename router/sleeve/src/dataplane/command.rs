@@ -23,7 +23,8 @@ pub enum Command {
         /// The peer's IP address and sleeve port; `None` removes the address.
         address: Option<SocketAddr>,
     },
-    /// Sets the addresses of a peer that its session does not use. The peer is not followed there.
+    /// Sets the addresses of a peer that its gossip session does not use. A datagram from one of
+    /// them does not change the peer's address (`route::PeerAddresses` says why).
     UnusedAddresses {
         /// The peer.
         peer: PeerName,

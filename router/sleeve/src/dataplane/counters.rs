@@ -5,8 +5,8 @@ use std::{collections::BTreeMap, time::Instant};
 use weft_gossip::PeerName;
 use weft_mac::MacAddr;
 
-/// The maximum size of [`Counters::local_drops`]. A full table starts again, which makes room for
-/// new endpoints.
+/// The maximum size of [`Counters::local_drops`]. A full table is cleared, which makes room for new
+/// endpoints.
 const LOCAL_DROPS_LIMIT: usize = 1024;
 
 /// A count of frames or datagrams, and their total size.
@@ -63,12 +63,14 @@ impl Counters {
         *self.drops.entry(reason).or_default() += 1;
     }
 
-    /// Counts a dropped frame from this host's bridge, also for its sender.
+    /// Counts a dropped frame from this host's bridge, in `drops` and under its source MAC address
+    /// in `local_drops`.
     pub fn drop_captured(&mut self, frame: &[u8], reason: DropReason, now: Instant) {
         self.drop_for(frame.get(6..12), reason, now);
     }
 
-    /// Counts a dropped frame for this host's bridge, also for its receiver.
+    /// Counts a dropped frame for this host's bridge, in `drops` and under its destination MAC
+    /// address in `local_drops`.
     pub fn drop_received(&mut self, frame: &[u8], reason: DropReason, now: Instant) {
         self.drop_for(frame.get(..6), reason, now);
     }

@@ -1,4 +1,5 @@
-//! Keeps the queue of a slow downlink short, from the far side of it.
+//! Keeps the queue of a slow *downlink* short: the link on which a gateway receives from other
+//! sites. That queue builds before the packets reach the gateway, so the senders must pace them.
 //!
 //! ```text
 //!  gateway A: Downlinks ──▶ uplink ──╮
@@ -25,7 +26,7 @@ use weft_gossip::PeerName;
 /// How often the shares are computed, and how long one is valid.
 const INTERVAL: Duration = Duration::from_millis(200);
 const LIFETIME: Duration = Duration::from_secs(1);
-/// The whole downlink, in the unit of shares.
+/// The whole downlink, in thousandths, which are the unit of shares.
 const WHOLE: u16 = 1000;
 /// A larger share than this is not worth a message: it is within the margin that a shaper leaves.
 const NEARLY_WHOLE: u16 = 980;
@@ -39,7 +40,8 @@ pub(super) struct Downlinks {
     /// Perturbs the flow hashes.
     pub seed: u64,
     all: BTreeMap<PeerName, (Rate, Shaper)>,
-    /// The gateways for which packets wait. A hub has hundreds of others.
+    /// The gateways for which packets wait. This saves a scan of `all`, which has hundreds of
+    /// entries on a hub.
     waiting: BTreeSet<PeerName>,
 }
 
@@ -115,6 +117,7 @@ impl Downlinks {
             if shaper.deadline().is_some_and(|due| due <= now) {
                 let share = last_share(*gateway).filter(|(_, granted)| now < *granted + LIFETIME);
                 shaper.set_rate(rate.part(share.map_or(WHOLE, |(share, _)| share)));
+                // The socket backlog is given as 0, because only the rate limits this shaper.
                 shaper.release(0, now, out);
             }
             !shaper.is_empty()

@@ -1,6 +1,9 @@
 //! The last step before encryption: a packet is sent at once, or waits in the shaper of its link
 //! (`queue/shaper.rs`). A packet for a gateway with a slow downlink first waits in the shaper of
 //! that downlink (`downlink.rs`).
+//!
+//! There are two links (`Egress`): one to the hosts of this site, and a gateway's *uplink* to other
+//! sites. The *backlog* of a link is what its sockets have sent and the NIC has not.
 
 use super::downlink::{Divider, Downlinks};
 use super::{Dataplane, Event};
@@ -189,13 +192,14 @@ impl Dataplane {
         egress: Egress,
     ) -> Result<(), DropReason> {
         let session = self.sessions.get_mut(&peer).ok_or(DropReason::NoPath)?;
+        // Within a site, or while the path MTU is unknown, the MSS is not clamped.
         let unlimited = InterSitePath {
             room: usize::MAX,
             is_high_latency: false,
         };
         let mut path = session.paths.inter_site_path().unwrap_or(unlimited);
 
-        // A slow link delays a whole GSO frame as much as distance does.
+        // Segment GSO frames for a slow link too, where a whole one would hold up the other flows.
         path.is_high_latency |= self.links.towards(hop, egress).any(Shaper::is_slow);
         let queued = prepare(frame, path, &mut self.batch.scratch, &mut |frame| {
             let bytes = self.batch.frame_pool.copy(frame.bytes);
@@ -258,8 +262,8 @@ impl Dataplane {
         self.counters.relayed.add(datagram.len());
     }
 
-    /// Sends the queued packets that their links can take now. Only one thread does this, so flows
-    /// keep their order.
+    /// Sends the queued packets that their links can take now. Only the coordinator thread does
+    /// this, so flows keep their order.
     pub(super) fn release(&mut self, now: Instant) {
         for egress in Egress::ALL {
             if !self.is_release_due(egress, now) {
@@ -325,6 +329,7 @@ impl Dataplane {
                 }
             }
             Origin::Transit(from) => {
+                // The queue does not store the next hop, whose address may have changed meanwhile.
                 match RelayHeader::parse(&bytes)
                     .and_then(|header| self.addresses.next_hop(&header, from))
                 {
@@ -365,8 +370,8 @@ impl Dataplane {
         }
     }
 
-    /// Sends other gateways their shares of the downlink. The heartbeats of busy links make this
-    /// run often enough.
+    /// Sends other gateways their shares of the downlink. This has no timer of its own: it runs
+    /// with every timeout, and busy links have frequent heartbeats.
     pub(super) fn divide_downlink(&mut self, now: Instant) {
         let Some(divider) = &mut self.links.divider else {
             return;
@@ -391,8 +396,8 @@ impl Dataplane {
         }
     }
 
-    /// Reports a queue that this gateway builds in the network. The heartbeats of its links make
-    /// this run often enough.
+    /// Reports a queue that this gateway builds in the network. Like `divide_downlink`, it relies
+    /// on the timers of the heartbeats.
     pub(super) fn watch_uplink(&mut self, now: Instant) {
         if !self.links.congestion.is_due(now) {
             return;

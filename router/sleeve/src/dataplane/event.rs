@@ -52,7 +52,8 @@ pub enum Event {
     },
     /// This gateway sends more than its link to other sites carries. Repeated about every second.
     Congested(Congestion),
-    /// The percentage of the last seconds that a worker has waited for a CPU. Only under traffic.
+    /// The largest percentage of the last seconds that any worker has waited for a CPU. It is
+    /// reported only while sleeve is busy (`io/dataplane/cpu_wait.rs`).
     CpuWait(u8),
     /// The reply to [`super::Command::Counters`].
     Counters(Box<Counters>),

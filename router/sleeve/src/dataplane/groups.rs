@@ -21,8 +21,8 @@ pub fn is_always_flooded(group: IpAddr) -> bool {
     }
 }
 
-/// Returns the group of a frame that only members need. IGMP and MLD go to everyone, for the
-/// switches of bridged LANs.
+/// Returns the multicast group of a frame, or `None` if every peer must get the frame. That
+/// includes IGMP and MLD, on which the switches of bridged LANs snoop.
 pub(super) fn stream_group(frame: &[u8]) -> Option<IpAddr> {
     let header = IpHeader::parse(frame)?;
     let group = match (header.is_ipv6, header.protocol) {

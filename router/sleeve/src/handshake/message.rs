@@ -1,4 +1,5 @@
-//! The wire format of the three handshake messages. All integers are big-endian.
+//! The wire format of the three handshake messages. All integers are big-endian. `2│1` is one byte
+//! with the version and the kind (`packet.rs`). The other numbers are sizes in bytes.
 //!
 //! ```text
 //! initiation, 158 bytes
@@ -57,8 +58,10 @@ const COOKIE: usize = 1 + INDEX + NONCE + 32;
 pub(super) struct Offer {
     pub(super) incarnation: Incarnation,
     pub(super) boot: BootId,
-    /// The tag of the cluster secret that the initiator uses.
+    /// Identifies the cluster secret that the initiator uses (`Psk::tag`). Several are valid during
+    /// a rotation.
     pub(super) secret: u32,
+    /// Counts the sender's initiations. With the incarnation, it detects replays.
     pub(super) counter: u32,
     pub(super) suites: Suites,
 }

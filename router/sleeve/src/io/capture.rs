@@ -34,8 +34,9 @@ pub trait Capture: Send {
     /// Returns a descriptor that is readable while frames are queued.
     fn fd(&self) -> BorrowedFd<'_>;
 
-    /// Passes a batch of queued frames to `take`, or a single frame if `only_one` is set. Returns
-    /// `true` if the batch was full, in which case more frames may be queued.
+    /// Passes a batch of queued frames to `take`, or a single frame if `only_one` is set. That is
+    /// only a hint, which the pcap backend ignores. Returns `true` if the batch was full, in which
+    /// case more frames may be queued.
     ///
     /// # Errors
     /// `WouldBlock` if no frame is queued, and `EINVAL` if the kernel dropped a frame. Any other
@@ -63,7 +64,8 @@ pub(super) fn filter(socket: BorrowedFd<'_>, frames: bool) -> io::Result<()> {
     sys::attach_filter(socket, &pcap::compile(expression)?)
 }
 
-/// Attaches the filter that accepts sleeve's frames, except those of `floods`.
+/// Attaches the filter that accepts sleeve's frames, except those of `floods`: the flows that
+/// overload the capture (`overload.rs`).
 ///
 /// # Errors
 /// If libpcap cannot compile the filter or the kernel rejects it.

@@ -7,9 +7,9 @@
 //! ```
 //!
 //! Each worker (`worker.rs`) has its own sockets, capture and flow queues. The kernel steers a
-//! flow, or a peer's lane, to the same worker every time, so frames of a flow stay in order. The
-//! workers share one data plane behind a mutex (`driver.rs`). Reading, encryption and writing,
-//! which take longer, run in parallel outside the lock.
+//! flow, or a peer's lane (one of its UDP source ports), to the same worker every time, so frames
+//! of a flow stay in order. The workers share one data plane behind a mutex (`driver.rs`). Reading,
+//! encryption and writing, which take longer, run in parallel outside the lock.
 //!
 //! One more thread (`coordinator.rs`) handles commands, timers and events. Events go into a bounded
 //! channel, with a bounded backlog for overflow. Handshake messages may fill only half of the

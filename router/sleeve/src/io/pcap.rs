@@ -149,6 +149,7 @@ impl Capture for PcapCapture {
         let Ok(counted) = self.handle.stats() else {
             return false;
         };
+        // libpcap does not report how full the ring is. On Linux, `received` includes the drops.
         let waiting = counted
             .received
             .wrapping_sub(counted.dropped)

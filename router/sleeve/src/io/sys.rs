@@ -288,6 +288,7 @@ impl RecvBuffers {
                     slot.bytes.capacity(),
                 ],
             ];
+            // A UDP socket skips the first vector, which is for the virtio-net header.
             let vectors = &mut slot.vectors[usize::from(!self.has_vnet)..];
             let header = &mut header.msg_hdr;
             header.msg_iovlen = if self.has_vnet { 2 } else { 1 };
@@ -329,8 +330,8 @@ impl RecvBuffers {
     }
 }
 
-/// Writes the first frames to a packet socket with [`PacketOption::VnetHeader`], by one `sendmmsg`
-/// call. Returns how many were written.
+/// Writes up to 32 frames from the start of `frames` to a packet socket with
+/// [`PacketOption::VnetHeader`], by one `sendmmsg` call. Returns how many were written.
 ///
 /// # Errors
 /// If the first frame cannot be written.

@@ -3,7 +3,7 @@
 //!
 //! A wildcard listen address needs two sockets, one per address family; a specific address needs
 //! one. Each worker has such a set on the router's port. Every worker except the first also has
-//! send-only sockets on an ephemeral port, for its lane (`paths.rs`).
+//! send-only sockets on an ephemeral port, for its lane (`paths/lanes.rs`).
 //!
 //! On a gateway, QUIC shares these sockets, and its packets are demultiplexed here on receipt. A
 //! gateway sends frames to other sites from one more set on the same port, so that the backlog of
@@ -93,7 +93,8 @@ impl Sockets {
         })
     }
 
-    /// Adds the sockets for `threads` workers. Returns the number of lanes.
+    /// Adds the sockets for `threads` workers. Returns the number of lanes. A gateway must call
+    /// `start_quic` first, because the new sockets copy its QUIC queue.
     ///
     /// # Errors
     /// If a socket cannot be created, configured or bound.
@@ -191,8 +192,8 @@ impl Sockets {
             Some(Source::Lane(lane)) => {
                 socket_for(run.to, &self.lanes[usize::from(lane) - 1])?.send(run)
             }
-            // The kernel chooses the source if the host has lost `address`. The peer then follows
-            // to the new source.
+            // These errors occur if the host has lost `address`. The kernel then chooses the
+            // source, and the peer updates its address for this router, as for one that roams.
             Some(Source::Address(address)) => {
                 main.send_from(address, run)
                     .or_else(|error| match error.raw_os_error() {
@@ -200,6 +201,7 @@ impl Sockets {
                         _ => Err(error),
                     })
             }
+            // The main port stands in for a spare port that is closed or of the other family.
             Some(Source::Port(port)) => match self.spare.as_ref().and_then(|ports| ports.get(port))
             {
                 Some(spare) if spare.ipv4 == run.to.is_ipv4() => spare.send(run),

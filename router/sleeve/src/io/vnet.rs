@@ -150,6 +150,8 @@ impl Capture for VnetCapture {
     }
 
     fn is_congested(&mut self) -> bool {
+        // A lower threshold would filter harmless bursts (`overload.rs`). A higher one leaves less
+        // time to find a flood before the buffer overflows.
         sys::receive_buffer(&self.socket).is_ok_and(|buffer| buffer.used > buffer.size / 4)
     }
 

@@ -18,7 +18,8 @@ const MAX_TRIES: u8 = 2 * MAX_UNACKED;
 /// The minimum interval between probes. Heartbeat acks trigger them, so without this limit a burst
 /// of delayed acks could close a lane.
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
-/// The bytes of traffic that pay for one byte of a padded probe.
+/// A padded probe is due once the thread has sent this many times its length, which bounds the
+/// overhead of probing.
 const TRAFFIC_PER_PROBE: usize = 16;
 /// The interval between the unpadded probes of an open lane with less traffic than that.
 const SPARSE_INTERVAL: Duration = Duration::from_secs(5);
@@ -35,12 +36,15 @@ pub(super) struct Lanes {
 
 #[derive(Clone)]
 struct Lane {
+    /// The probes sent since the last ack. It starts at `MAX_UNACKED`, so that a new lane is closed
+    /// and has a probe due.
     unacked: u8,
     /// Whether the lane's thread sent its last frame on it, rather than on lane 0.
     is_used: bool,
     /// The earliest time at which the thread can return to this lane without reordering frames.
     usable_from: Instant,
-    /// Whether the thread need not wait for that, because it has never had the chance to use it.
+    /// Whether the thread may move to this lane once without waiting for `usable_from` (see
+    /// `Lanes::open_late`).
     is_late: bool,
     probed_at: Instant,
     /// The bytes that the thread has sent since then, and the length of the longest datagram.
@@ -92,8 +96,9 @@ impl Lanes {
         }
     }
 
-    /// Notes that frames may precede the first probes. Their threads then change lanes once without
-    /// a pause, or a flow that outlives a restart would share lane 0 for ever.
+    /// Notes that the first probes are deferred, so that threads may start on lane 0. Each may then
+    /// move to its own lane once without a pause, at the risk of reordering. Otherwise a flow that
+    /// runs through a restart of the router, and never pauses, would stay on lane 0.
     pub(super) fn open_late(&mut self) {
         for lane in &mut self.all {
             lane.is_late = true;

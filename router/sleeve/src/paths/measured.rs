@@ -10,10 +10,11 @@
 //!            700 ms
 //! ```
 //!
-//! Each frame pays for one heartbeat, and these are at least 250 ms apart. Under traffic, a failure
-//! is therefore detected within 700 ms (250 + 150 + 3 × 100), or 850 ms with an RTT above 75 ms.
-//! Detection takes longer only if the RTT exceeds 150 ms. An idle path has a heartbeat every ten
-//! seconds. The idle paths of a router are synchronised, so that all peers cause a single wakeup.
+//! Each frame sent earns the *credit* for one heartbeat, and heartbeats are at least 250 ms apart.
+//! Under traffic, a failure is therefore detected within 700 ms (250 + 150 + 3 × 100), or 850 ms
+//! with an RTT above 75 ms. Detection takes longer only if the RTT exceeds 150 ms. An idle path has
+//! a heartbeat every ten seconds. The idle paths of a router are synchronised, so that all peers
+//! cause a single wakeup.
 //!
 //! Many paths share the same relays: two gateways carry the heartbeats of all host pairs between
 //! their sites, which is 250,000 pairs for 500 hosts each. So relayed paths have one heartbeat per
@@ -45,8 +46,8 @@ const BUSY_INTERVAL: Duration = Duration::from_millis(250);
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 /// The heartbeat interval of an idle relayed path.
 const RELAYED_IDLE_INTERVAL: Duration = Duration::from_secs(60);
-/// The most heartbeats that follow the last frame. A failure also stops the replies that would pay
-/// for them.
+/// The maximum credit, and so the most heartbeats that follow the last frame. They detect a failure
+/// that has also stopped the traffic, as when the sender waits for a reply.
 const TRAILING_HEARTBEATS: u8 = 4;
 /// An inter-site link counts as busy for this long after the last frame.
 const LINK_BUSY_FOR: Duration = Duration::from_secs(10);
@@ -167,14 +168,16 @@ impl MeasuredPath {
     fn may_search_mtu(&self) -> bool {
         match self.live.stage {
             Stage::Up => true,
-            // A dead peer is tried through one relay after the other.
+            // A dead peer is tried through one relay after another, so probes on a relayed path
+            // that has yet to answer would often be wasted.
             Stage::Trying => self.path.is_direct(),
             Stage::Suspect | Stage::Down => false,
         }
     }
 
     /// Returns the state of the path if it should be reported to the control plane again, and
-    /// records it as reported.
+    /// records it as reported. Also has the MTU checked again after an outage, during which lost
+    /// probes may have lowered it.
     pub(crate) fn report(&mut self, now: Instant) -> Option<PathState> {
         let state = self.state();
         match (self.reported, state) {
@@ -199,6 +202,7 @@ impl MeasuredPath {
             now >= self.reported_at + LINK_REPORTS
         } else {
             let latest = self.live.reported_rtt();
+            // The extra millisecond keeps the jitter of a LAN's RTT from counting as a change.
             let is_other_rtt = latest.max(rtt) > latest.min(rtt) * 2 + Duration::from_millis(1);
             let other_quality = is_other_rtt || self.live.loss() != loss;
             other_quality && now >= self.reported_at + QUALITY_REPORTS
@@ -269,7 +273,8 @@ pub(crate) struct Liveness {
     credit: u8,
     /// When an inter-site link last carried a frame.
     last_frame: Option<Instant>,
-    /// When the path last came up, or carried a frame that was not a stray one.
+    /// When the path last came up, or carried a frame other than the first after a silence. The
+    /// heartbeat interval of an inter-site link grows with the time since then.
     active_at: Instant,
     rtt: Option<Duration>,
     /// The most recent RTT sample.
@@ -332,6 +337,7 @@ impl Liveness {
 
     /// Returns the percentage of recent heartbeats that were lost.
     fn loss(&self) -> u8 {
+        // The divisor has a minimum, so that one loss among a few heartbeats is not a high rate.
         let fewest = if self.is_site_link {
             SAMPLE
         } else {
@@ -505,7 +511,8 @@ impl Liveness {
             ..
         } = self.summary;
         let silence = now.saturating_duration_since(self.active_at);
-        // On an idle link, a single loss is not worth a closer look.
+        // On an idle link, a single loss does not start the fast heartbeats that measure the loss
+        // rate.
         let is_losing = lost > 1 && lost * 100 >= resolved * usize::from(LOSING);
         if is_losing || (lost_recently && silence < LINK_IDLE_INTERVAL) {
             LINK_LOSING_INTERVAL

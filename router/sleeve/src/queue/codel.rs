@@ -49,6 +49,8 @@ impl Codel {
     /// Decides whether to mark or drop the packet that has just left the queue after `delay`.
     fn should_signal(&mut self, delay: Duration, now: Instant) -> bool {
         let due = match self.state {
+            // The last packet is never dropped. `Fair::pop` relies on that: it updates its memory
+            // count only when a queue returns a packet.
             _ if delay < TARGET || self.packets.is_empty() => {
                 self.state = State::BelowTarget;
                 return false;

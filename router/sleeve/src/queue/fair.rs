@@ -51,6 +51,8 @@ impl<Q: Discipline, const QUANTUM: usize> Discipline for Fair<Q, QUANTUM> {
                 *spent -= QUANTUM;
             } else if let Some(cost) = queue.pop(now, out) {
                 *spent += cost;
+                // This includes what CoDel has dropped. It never drops a queue's last packet, so a
+                // `pop` that returns `None` has freed nothing.
                 self.memory -= before - queue.memory();
                 return Some(cost);
             } else if !is_new {

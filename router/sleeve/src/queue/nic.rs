@@ -1,8 +1,8 @@
 //! Keeps the queue of a slow NIC short, as TCP Small Queues and BQL do in the kernel.
 //!
 //! The *backlog* is the memory of the datagrams that sleeve has sent and the NIC has not. While it
-//! stands, sleeve sends only as much as fits into a window, which adapts to what the NIC drains
-//! between two releases.
+//! *stands* (stays too high to be a burst), sleeve sends only as much as fits into a window, which
+//! adapts to what the NIC drains between two calls of `Shaper::release`.
 //!
 //! ```text
 //!            the backlog stands for three samples
@@ -47,7 +47,8 @@ pub(super) struct Nic {
 struct Limit {
     window: usize,
     reached_at: Instant,
-    /// The lowest backlog since the window was last open, and its time.
+    /// The lowest backlog since it was last below the window, and its time. They detect a stuck
+    /// backlog.
     lowest: usize,
     lowest_at: Instant,
 }
@@ -79,7 +80,7 @@ impl Nic {
     }
 
     /// Takes the current backlog, and returns how many bytes may be sent. `was_reached` says
-    /// whether packets had to stay behind last time.
+    /// whether the last allowance was used up while packets were still queued.
     pub(super) fn allowance(&mut self, backlog: usize, was_reached: bool, now: Instant) -> usize {
         if self.deadline().is_some_and(|due| now >= due) {
             self.sample(backlog, now);

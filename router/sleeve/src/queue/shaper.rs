@@ -74,7 +74,8 @@ impl Shaper {
         self.speed() < SLOW
     }
 
-    /// Estimates the link's bytes per second. A window lasts for about two ticks.
+    /// Estimates the link's bytes per second. The NIC drains its window (`nic.rs`) in about two
+    /// ticks, which is 500 times a second.
     fn speed(&self) -> usize {
         let of_nic = self.nic.window().map_or(usize::MAX, |window| window * 500);
         self.pace.map_or(of_nic, |pace| pace.min(of_nic))
@@ -103,6 +104,7 @@ impl Shaper {
         }
     }
 
+    /// Returns `free_at`, but at most `BURST` ago, so that an idle link saves up only that much.
     fn busy_until(&self, now: Instant) -> Instant {
         self.free_at.max(now.checked_sub(BURST).unwrap_or(now))
     }
@@ -127,6 +129,8 @@ impl Shaper {
         let credit = self
             .pace
             .and_then(|pace| usize::try_from(unused * pace as u128 / 1_000_000).ok());
+        // The last packet may exceed the credit. The caller passes what it sends to `count`, which
+        // delays the next release accordingly.
         let mut total = 0;
         while total < allowance
             && credit.is_none_or(|credit| total <= credit)

@@ -1,8 +1,9 @@
 //! The coordinator thread: handles commands, timers and events, and opens the captures.
 //!
-//! The coordinator sends only the packets that have waited for a slow link. Running this work on a
-//! separate thread lets the workers sleep without a timeout. The control plane sends commands
-//! through the [`DataplaneHandle`].
+//! Running this work on a separate thread lets the workers sleep without a timeout. The only frames
+//! that the coordinator forwards are those that have waited in the shaper of a slow link. It runs
+//! its batches as thread 0, so it sends on lane 0, the router's main port. The control plane sends
+//! commands through the [`DataplaneHandle`].
 
 use super::{DataplaneConfig, Driver, Shared, cpu_wait::CpuWait, now};
 use crate::{
@@ -231,12 +232,14 @@ impl Coordinator {
         }
     }
 
-    /// Whether at most half of the channel would stay free if it took the backlog.
+    /// Whether at most half of the channel would stay free if it took the backlog. Handshake
+    /// messages are then dropped, so that a flood of them leaves room for other events.
     fn is_channel_half_full(&self) -> bool {
         self.backlog.len() + self.events.max_capacity() / 2 >= self.events.capacity()
     }
 
-    /// Has a pcap capture reopened, because it truncates frames to the MTU that it was opened with.
+    /// Sets the MTU. A pcap capture truncates frames to the MTU that it was opened with, so this
+    /// clears `sockets`, which makes `reopen_captures` replace it.
     fn set_mtu(&mut self, mtu: u16) {
         self.config.mtu = mtu;
         if self.kind == CaptureKind::Pcap {
@@ -296,6 +299,7 @@ impl Coordinator {
             .iter()
             .map(|capture| capture.fd().try_clone_to_owned());
         self.sockets = sockets.collect::<io::Result<_>>()?;
+        // New captures accept nothing until `set_filter` enables them.
         self.is_capturing = false;
         for (worker, capture) in self.workers.iter().zip(captures) {
             // If a worker has exited, all threads are stopping anyway.

@@ -12,7 +12,7 @@ const PERIOD: Duration = Duration::from_secs(3);
 /// The least traffic whose throughput a lack of CPU time could limit, in bytes per second.
 const BUSY_RATE: u64 = 1_000_000;
 
-/// The start of the current period.
+/// The readings at the start of the current period of measurement.
 pub(super) struct CpuWait {
     since: Instant,
     forwarded: u64,

@@ -33,7 +33,8 @@ impl Driver {
     }
 
     /// Locks the data plane, runs `work` as one batch, unlocks it, and sends the resulting
-    /// datagrams.
+    /// datagrams. Frames for the bridge stay in `outputs.frames`, and the caller must take them
+    /// before the next batch.
     pub(super) fn run_batch(&mut self, thread: u8, work: impl FnOnce(&mut Dataplane, Instant)) {
         let mut machine = self.shared.machine();
         let now = now(); // Read under the lock, so that the data plane's time is monotonic.
@@ -73,6 +74,7 @@ fn send_failed(shared: &Shared, error: &io::Error, run: Run<'_>) {
         Some(libc::EMSGSIZE) => {
             machine.data.io_counters().send_too_large += 1;
             machine.data.handle_too_large(run.to, run.segment, now());
+            // Path MTU discovery may now have a probe due, which the coordinator sends.
             shared.notify(Notice::Wake);
         }
         Some(libc::ENOBUFS | libc::EAGAIN) => machine.data.io_counters().send_full += 1,

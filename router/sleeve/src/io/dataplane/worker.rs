@@ -37,8 +37,8 @@ const COORDINATOR: u64 = 12;
 /// The maximum number of datagrams per batch, small enough that they stay in the CPU cache after
 /// decryption.
 const DATAGRAMS: usize = 64;
-/// The maximum cost that is read from one socket between two batches, so that a flood cannot stop
-/// all forwarding.
+/// The maximum cost (`queue::cost`: bytes, plus a fixed amount per packet) that is read from one
+/// socket between two batches, so that a flood cannot stop all forwarding.
 const READ_COST: usize = 4 * BATCH_COST;
 
 /// The state of one worker thread.
@@ -170,9 +170,12 @@ impl Worker {
         }
     }
 
-    /// Replaces the capture filter by one that drops the current floods.
+    /// Replaces the capture filter by one that drops the flows that overload the capture
+    /// (`overload.rs`).
     fn filter_floods(&mut self) {
         let Some(capture) = &self.capture else { return };
+        // The coordinator sets this filter too. Holding the lock keeps `wants_frames` from changing
+        // before the filter is attached.
         let machine = self.driver.shared.machine();
         let filtered = if machine.data.wants_frames() {
             filter_without(capture.fd(), self.overload.floods())
@@ -218,8 +221,8 @@ impl Worker {
         }
     }
 
-    /// Decrypts the datagrams of the last read. Queues their frames and the transit datagrams, and
-    /// handles the rest.
+    /// Decrypts the datagrams of the last read. Queues their frames and the datagrams to relay.
+    /// Control traffic is handled at once.
     fn receive(&mut self, socket: &Socket, now: Instant) {
         let opener = self.driver.shared.machine().data.opener();
         let mut datagrams = socket.datagrams(&mut self.buffers);
@@ -304,6 +307,7 @@ impl Worker {
                 match origin {
                     Origin::Captured(vnet) => data.handle_captured(&bytes, vnet, now),
                     Origin::Transit(from) => {
+                        // For a datagram to relay, `open` only parses the header again.
                         data.handle_datagram(&data.opener().open(from, &mut bytes), now)
                     }
                     // `inject` has taken the received frames, and only shapers hold switched ones.

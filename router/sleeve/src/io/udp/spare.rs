@@ -78,7 +78,8 @@ impl SparePorts {
         self.epoll.0.as_fd()
     }
 
-    /// Returns ports that have datagrams queued.
+    /// Returns ports that have datagrams queued. The epoll instance is level-triggered, so the next
+    /// call finds those that this one misses, also after an error.
     pub(super) fn readable(&self) -> impl Iterator<Item = Arc<Socket>> {
         let mut events = [EpollEvent::empty(); AT_ONCE];
         let count = self
