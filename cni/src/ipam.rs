@@ -60,7 +60,7 @@ pub(crate) fn add(
             Ok(_) => return Err(unexpected_response()),
             Err(error) => {
                 // Release the addresses leased so far, including any that the router allocated for
-                // the failed request.
+                // the failed request. If that fails too, the first error is the one to report.
                 let _ = remove(system, &operation);
                 return Err(error.into());
             }

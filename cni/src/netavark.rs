@@ -116,6 +116,7 @@ impl Container {
                 Registration::ALIAS_LIMIT
             )));
         }
+        // Only the name and the ID resolve from other networks.
         Ok(names.confine_except(&[Some(&self.container_name), short_id]))
     }
 
@@ -202,8 +203,8 @@ fn setup(container: &Container, netns: &str, system: &mut impl System) -> Result
         match attach(&add, &registration, system) {
             Err(error) if error.is_transient() => {
                 if !system.wait_for_router() {
-                    // The deadline has cut this attempt short, so only an earlier one knows the
-                    // cause.
+                    // The deadline has cut this attempt short, so its error may be a mere timeout.
+                    // Prefer that of the previous attempt.
                     return Err(cause.unwrap_or(error));
                 }
                 cause = Some(error);

@@ -1,5 +1,5 @@
 //! The parts of [`weft_api::Response`] that the plugin reads. Decoders for the rest would double
-//! its size.
+//! the size of the binary.
 
 use std::net::Ipv4Addr;
 

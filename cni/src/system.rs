@@ -1,5 +1,6 @@
 //! The I/O that the verbs need: the router, the pod's namespace, delegated plugins and pending
-//! deletions.
+//! deletions. A pending deletion is one that the router has not confirmed, kept in a file for later
+//! (`io/pending.rs`).
 //!
 //! The plugin uses `io::host::ThisHost`; tests have their own implementation.
 

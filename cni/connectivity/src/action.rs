@@ -39,7 +39,8 @@ pub(crate) enum Action {
     },
     /// Capture packets for `seconds` seconds on the interface whose address is `at`. Count the
     /// packets that contain the string `secret` and, separately, those that contain the string
-    /// `control`.
+    /// `control`. The first is sent through the overlay and must not be readable; the second
+    /// bypasses it, and proves that the capture works.
     Capture {
         at: IpAddr,
         secret: String,

@@ -66,7 +66,8 @@ pub(crate) fn skip_external_if_offline(cluster: &Cluster, outcomes: &mut [Outcom
 }
 
 /// Returns those of `pods` that run on other nodes than `from`. The nodes are taken in name order,
-/// starting after the node of `from` and wrapping around.
+/// starting after the node of `from` and wrapping around. `pods` must be sorted by node, as the
+/// lists in `Cluster` are.
 fn neighbours<'a>(from: &TestPod, pods: &'a [TestPod]) -> impl Iterator<Item = &'a TestPod> {
     let next = pods.iter().position(|pod| pod.node > from.node);
     let (before, after) = pods.split_at(next.unwrap_or(0));

@@ -74,7 +74,8 @@ enum PodCommand {
     Probe { actions: String },
 }
 
-/// A server outside the cluster. The alias keeps clap from taking the flag for optional.
+/// A server outside the cluster. The alias hides the `Option` from clap, which would otherwise
+/// expect the parser to return a plain `SocketAddr`.
 type Outside = Option<SocketAddr>;
 
 fn parse_outside(text: &str) -> Result<Outside, &'static str> {

@@ -85,6 +85,7 @@ pub(crate) fn answer(method: &str, body: &[u8], system: &impl System) -> Option<
         "NetworkDriver.GetCapabilities" => {
             Ok(json!({"Scope": "local", "ConnectivityScope": "global"}))
         }
+        // `attachment_id` needs the MAC address.
         "IpamDriver.GetCapabilities" => Ok(json!({"RequiresMACAddress": true})),
         "IpamDriver.GetDefaultAddressSpaces" => Ok(json!({
             "LocalDefaultAddressSpace": ADDRESS_SPACE,
@@ -166,7 +167,8 @@ fn request_address(request: &RequestAddress, system: &impl System) -> Answer {
         );
     }
 
-    // Only a request for a container has a MAC address.
+    // A container's lease is keyed by its MAC address. Other requests, as for `--aux-address`, have
+    // none, and are keyed by the IP address.
     let id = attachment_id(request.mac().unwrap_or(&request.address));
     let timeout_ms = ADDRESS_TIMEOUT_MS;
     let request = if request.address.is_empty() {
@@ -208,7 +210,7 @@ fn stopped_containers(pool: Pool, system: &impl System) -> Result<Vec<StoppedCon
     match system.send(&Request::IpamStopped { cidr }, START_TIMEOUT) {
         Ok(Response::Stopped(stopped)) => Ok(stopped),
         Err(error) if is_transient(&error) => Err(message(error)),
-        // An older router remembers none.
+        // An older router rejects this request. The container then gets a new address.
         _ => Ok(Vec::new()),
     }
 }
@@ -216,7 +218,8 @@ fn stopped_containers(pool: Pool, system: &impl System) -> Result<Vec<StoppedCon
 /// Claims the address that the starting container had before. Returns `None` for a new container.
 ///
 /// Docker does not say for which container it asks. Those that start at the same moment may
-/// therefore exchange their addresses, as on a bridge, unless they differ in namespace or network.
+/// therefore swap their addresses, as on Docker's bridge networks. If they differ in namespace
+/// (Compose project) or network, no swap is risked, and the result is `None`.
 fn claim_former_address(
     id: &str,
     pool: Pool,
@@ -224,7 +227,8 @@ fn claim_former_address(
 ) -> Result<Option<Ipv4Addr>, String> {
     let mut starting = system.starting(stopped_containers(pool, system)?);
     if starting.len() > 1 {
-        // Those that have asked earlier have their addresses by now.
+        // `System::starting` takes a while. Drop the candidates whose own requests have claimed an
+        // address in the meantime.
         let waiting = stopped_containers(pool, system)?;
         starting.retain(|container| waiting.contains(container));
     }

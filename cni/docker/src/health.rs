@@ -7,8 +7,8 @@ use serde::Deserialize;
 use weft_api::Health;
 
 /// How long a container that survives its stop signal counts as stopping, unless its own stop
-/// timeout is longer. Docker does not say whether the signal came from `docker kill`, or from
-/// `docker stop` with which timeout.
+/// timeout is longer. Docker does not say whether the signal came from `docker kill`, after which
+/// the container may run on, or from `docker stop`, whose timeout it does not report either.
 const STOP_LIMIT: Duration = Duration::from_secs(300);
 /// The number that Docker gives to `SIGRTMIN`.
 const FIRST_REAL_TIME_SIGNAL: i32 = 34;

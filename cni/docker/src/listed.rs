@@ -41,7 +41,8 @@ struct Connection {
 }
 
 impl Listed {
-    /// Describes the container if it belongs on a network of `driver`, or on one that is gone.
+    /// Describes the container for the plugin's heartbeat if it belongs on a network of `driver`,
+    /// or on one that is gone.
     pub(crate) fn to_compare(&self, networks: &[Network], driver: &str) -> Option<DockerContainer> {
         let find = |name: &str| {
             networks

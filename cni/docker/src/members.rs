@@ -1,5 +1,8 @@
 //! Networks and containers as the Docker API describes them, and the attachments that it no longer
 //! lists.
+//!
+//! An attachment is the router's state for one container interface. A container's namespace is the
+//! scope of its DNS names and policies, which comes from its Compose project.
 
 mod image;
 mod options;
@@ -27,8 +30,8 @@ const PROJECT: &str = "com.docker.compose.project";
 /// The label in which Compose records the service of a container.
 const SERVICE: &str = "com.docker.compose.service";
 
-/// How long Docker must not list a container that it has listed before, until its attachment is
-/// removed.
+/// How long a container must be missing from Docker's networks before its attachment is removed.
+/// This applies to an attachment with names, which show that Docker has listed it before.
 const GONE_AFTER: Duration = Duration::from_secs(1);
 /// The same for a container without a name. It may still be starting, and no name or VIP leads to
 /// it.
@@ -70,8 +73,9 @@ struct IpamPool {
 }
 
 impl Network {
-    /// Returns the network's subnet. Of one without `--subnet`, Docker shows only the first
-    /// address, as the gateway.
+    /// Returns the network's subnet. Without `--subnet`, Docker lists `0.0.0.0/0`, so the gateway
+    /// is used: `driver::request_pool` reports the real subnet there. If Docker shows that without
+    /// a prefix length, the result is a /32.
     pub(crate) fn subnet(&self) -> Option<Ipv4Net> {
         let pool = self.ipam.pools.as_ref()?.first()?;
         let text = if pool.subnet == crate::pool::ANY_SUBNET {
@@ -190,7 +194,7 @@ pub(crate) struct Container {
     /// The ID of the image.
     #[serde(rename = "Image", default)]
     image: String,
-    /// The project that only the image names.
+    /// The Compose project label that was dropped because it may come from the image (`image.rs`).
     #[serde(skip)]
     inherited_project: Option<String>,
 }
@@ -300,12 +304,13 @@ impl Container {
         let namespace = self.namespace();
         let names = RuntimeNames::new(own.into_iter().flatten(), others, namespace.as_deref());
 
-        // A service counts only as part of a project.
+        // Only the name, the ID and the Compose service resolve from other networks. The service
+        // label is ignored without a project.
         let service = namespace.and(self.label(SERVICE));
         Some(names.confine_except(&[name, short_id, service]))
     }
 
-    /// Returns the name of the network of `endpoint`, as in [`Self::names`].
+    /// Returns the name of the network of `endpoint`, a placeholder from `driver::netns`.
     pub(crate) fn network(&self, endpoint: &str) -> Option<String> {
         let (network, _) = self.connection(endpoint)?;
         Some(network_name(network))
@@ -318,7 +323,7 @@ impl Container {
             .find(|(_, one)| netns(&one.endpoint) == endpoint)
     }
 
-    /// Whether `endpoint`, as in [`Self::names`], has a static address.
+    /// Whether `endpoint`, a placeholder from `driver::netns`, has a static address.
     pub(crate) fn has_static_address(&self, endpoint: &str) -> bool {
         self.connection(endpoint)
             .and_then(|(_, connection)| connection.requested.as_ref())

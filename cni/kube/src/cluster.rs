@@ -8,7 +8,9 @@
 //!
 //! Every router starts with the recorded ID, and only joins. If no node is a member, the cluster is
 //! new or was scaled to zero. One router then names itself in the ConfigMap, by compare-and-swap,
-//! and founds the ring. Another can take its place once no Node object names it.
+//! and founds the ring. The ring is IPAM's division of the pod range among the routers; two rings
+//! would hand out the same addresses. Another router can become the founder once no Node object has
+//! the first one's peer name.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -85,7 +87,8 @@ impl Rules {
     ) -> Affiliation {
         let has_joined =
             nodes.get(&self.node).and_then(Node::member) == Some(status.peer.name.as_str());
-        // Such a node learns the ID from its peers, so it must join before there can be a record.
+        // The first node that joins routers outside Kubernetes learns the ID from them, so it must
+        // join before there can be a record.
         let joins_external_cluster = !has_members(nodes) && self.has_outside_peers(nodes);
         match (record, &status.cluster_id) {
             // Without IPAM there is no address that two clusters could both allocate.
@@ -97,7 +100,8 @@ impl Rules {
         }
     }
 
-    /// Returns the next step, if there is one. `nodes` must have been read after `record`.
+    /// Returns the next step, if there is one. `nodes` must have been read after `record`, or a
+    /// founder could be missing from them and be taken for gone.
     pub fn next_step(
         &self,
         record: Option<&Record>,
@@ -120,7 +124,8 @@ impl Rules {
 
         let may_have_ring =
             !status.ipam.owners.is_empty() || has_members(nodes) || self.has_outside_peers(nodes);
-        // The others must see our name on a Node object before they see it in the record.
+        // The others must see our name on a Node object before they see it in the record, or they
+        // would take the founder for gone and replace it.
         if may_have_ring || here.peer.as_ref() != Some(&status.peer.name) {
             return None;
         }

@@ -66,7 +66,8 @@ pub struct Controller {
     members: BTreeSet<String>,
     /// Whether saving `members` failed and must be retried.
     unsaved: bool,
-    /// The router's incarnation and the targets last sent to it.
+    /// The router's incarnation and the targets last sent to it. A restart changes the incarnation,
+    /// so the targets are then sent again.
     sent_targets: Option<(u64, Vec<String>)>,
     /// The site and gateway role for which the router was last restarted. Prevents a restart loop
     /// if the router was launched without the saved settings.
@@ -121,8 +122,9 @@ impl Controller {
         }
     }
 
-    /// Handles a pass in which this pod has no router. Keeps the scheduler away unless another pod
-    /// of the node has one.
+    /// Handles a pass in which this pod has no router. After `OUTAGE_LIMIT`, sets
+    /// `NetworkUnavailable` so that no pods are scheduled here, unless another Weft pod of the node
+    /// has a router, as during a rollout.
     pub fn handle_no_router(
         &mut self,
         nodes: &Nodes,
@@ -242,9 +244,9 @@ impl Controller {
     }
 
     /// Requests the removal of peers whose Node object was deleted, after a delay that depends on
-    /// this router's rank. While all of those peers are still reachable, only the first-ranked
-    /// router sends the request. It does so on every pass, so that a peer is removed soon after it
-    /// goes down.
+    /// this router's rank: the number of reachable routers on nodes whose names sort before its
+    /// own. While all `gone` peers are still reachable, only the first-ranked router sends the
+    /// request. It does so on every pass, so that a peer is removed soon after it goes down.
     fn remove_gone(
         &mut self,
         gone: BTreeSet<String>,
@@ -277,6 +279,7 @@ impl Controller {
         // unreachable peer is such a node and every remaining node is reachable, there is no other
         // side of a partition to protect.
         let lost: Vec<_> = status.peers.iter().filter(|peer| !peer.reachable).collect();
+        // `reachable` excludes this router, so this is also true when exactly half are lost.
         let lacks_majority = lost.len() > reachable.len();
         let all_lost_are_deleted = lost.iter().all(|peer| gone.contains(&peer.name));
         let all_nodes_answer = node_peers().all(|peer| peer == me || reachable.contains(peer));
@@ -289,8 +292,9 @@ impl Controller {
 
 /// Returns the change that makes our Node object describe the router.
 ///
-/// A member stays one while its router is not ready, and also if it has lost its state while pods
-/// run. Otherwise another node could found a ring that hands out the addresses of those pods.
+/// A node that has joined (`Node::member`) keeps its condition while its router is not ready, and
+/// also if it has lost its state while pods run. Otherwise another node could found a ring that
+/// hands out the addresses of those pods.
 fn patch(here: &Node, status: &Status, affiliation: Affiliation) -> Option<Action> {
     let is_same_peer = here.peer.as_ref() == Some(&status.peer.name);
     let stays_member = is_same_peer || !status.attachments.is_empty();

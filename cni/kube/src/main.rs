@@ -295,8 +295,8 @@ async fn run_controllers(args: Args) -> Result<()> {
     }
 }
 
-/// Supervises the router. In a pod without a directory, the kubelet does, and this process becomes
-/// the router.
+/// Supervises the router. Without `--pod-dir`, this process execs the router instead, and leaves
+/// restarts to the kubelet.
 async fn launch(args: Args) -> Result<()> {
     let launcher = Launcher {
         files: Files::new(args.state_dir),
@@ -423,7 +423,8 @@ impl NodeReconciler {
             .settings
             .shared_address(&self.node, nodes, is_reachable);
         let mut problems = Vec::from_iter(shared_address);
-        // With a step, the router is about to be reset, and the user has nothing to do.
+        // The only step for a router of another cluster is a reset, which solves the problem
+        // without the user.
         if affiliation == Affiliation::Other && step.is_none() {
             problems.extend(self.cluster.problem(&status));
         }
@@ -447,7 +448,8 @@ impl NodeReconciler {
         Ok(())
     }
 
-    /// Returns the status of this pod's router. If no pod of the node has a router, marks the node.
+    /// Returns the status of this pod's router. If no pod of the node has a router, sets the node's
+    /// `NetworkUnavailable` condition after a delay.
     async fn status(&mut self, nodes: &Nodes) -> Result<Status> {
         let status = self.router.status().await;
         if status.is_err() {
@@ -461,7 +463,8 @@ impl NodeReconciler {
         status
     }
 
-    /// Replaces the range and the peers that another cluster has left for the router's next start.
+    /// Saves this cluster's range and peers before a reset, so that the router does not start again
+    /// with those of its former cluster.
     async fn replace_settings(&self, nodes: &Nodes) -> Result<()> {
         let here = nodes
             .get(&self.node)

@@ -136,7 +136,7 @@ impl CachedPod {
 
 /// Returns the fixed address reservation of a pod, if it has one. `annotation` is `true`, `false`,
 /// or a name that the pod shares with its replacements. Without the annotation, only `StatefulSet`
-/// pods keep their address.
+/// pods keep their address, and not strictly: if it stays in use, they get another after a timeout.
 pub fn fixed_address(
     namespace: &str,
     pod: &str,

@@ -1,6 +1,8 @@
 //! Turns changes of policies and pods into updates for the router.
 //!
-//! What the router gets depends on what has changed:
+//! Pods that no policy can tell apart share an identity. To resolve the policies is to evaluate
+//! their selectors against the local pods, the nodes and these identities. What the router gets
+//! depends on what has changed:
 //!
 //! - A pod on another node: that pod with its [`Identity`], and also the resolved policies if no
 //!   pod had that identity. Nothing is sent while there is no policy.
@@ -8,7 +10,8 @@
 //!   identity or router differs.
 //!
 //! The router gets every pod once, and not only those that its own rules name. A local pod then
-//! starts without a transfer of its peers, and `weft policy test` can answer for any two pods.
+//! starts without waiting for the remote pods that its policies select, and `weft policy test` can
+//! answer for any two pods.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -58,7 +61,8 @@ pub struct Updates {
     changed: BTreeSet<String>,
     /// Whether a policy, a namespace, a node or a local pod has changed since the last update.
     must_resolve: bool,
-    /// The revision of the last update.
+    /// The revision of the last update. The next delta names it as its base, and a router that has
+    /// another revision refuses the delta.
     revision: u64,
     /// What the router has; `None` if that is not known.
     sent: Option<Sent>,
@@ -189,7 +193,7 @@ impl Updates {
             policies: cluster.policies.iter().copied().cloned().collect(),
         };
 
-        // Only this node lists its pods. A pod on another node names its peer itself.
+        // Only this node lists its pods. For the others, `RemotePod::peer` says where they run.
         let here = self.local_pods(cluster).next().map(|(_, pod)| &*pod.node);
         let mut nodes = Vec::new();
         for (name, node) in cluster.nodes {
@@ -250,7 +254,8 @@ impl Sent {
             }
         }
 
-        // After a reset every other pod is added again too, but sent only if its identity differs.
+        // `set_policies` discards all identities when the policies mention other strings. Every
+        // unchanged pod then is added again too, but sent only if its identity differs.
         if identities_are_reset {
             for name in cluster.pods.keys().filter(|name| !changed.contains(*name)) {
                 let before = self.pods.remove(name.as_str());

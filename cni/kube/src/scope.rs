@@ -39,8 +39,9 @@ impl Demand {
     }
 }
 
-/// Returns the node that expires unused static IPs, of those whose peer `is_running`. That takes a
-/// day of watching, so it is the oldest, which new nodes do not displace.
+/// Returns the node that expires unused static IPs, of those whose peer `is_running`. One node must
+/// see an IP unused for a day, so the choice must be stable: it is the oldest node, which new nodes
+/// do not displace.
 pub fn reservation_keeper(nodes: &Nodes, is_running: impl Fn(&str) -> bool) -> Option<&str> {
     let has_router = |node: &Node| node.member().is_some_and(&is_running);
     let candidates = nodes.iter().filter(|(_, node)| has_router(node));

@@ -37,8 +37,9 @@ pub enum PoolError {
 impl FromStr for Pool {
     type Err = PoolError;
 
-    /// Parses a comma-separated list of CIDRs, single addresses and IPv4 `FIRST-LAST` ranges. The
-    /// admission policy must accept the same syntax.
+    /// Parses a comma-separated list of CIDRs, single addresses and IPv4 `FIRST-LAST` ranges. An
+    /// admission policy in `examples/daemonset/weft.yaml` reads the pool too, and must accept the
+    /// same syntax.
     fn from_str(text: &str) -> Result<Self, PoolError> {
         let mut pool = Vec::new();
         for part in list_items(text) {

@@ -14,7 +14,8 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 use weft_api::{Code, Peer, Status};
 
-/// How long the router must work without a break. That covers the restart for a changed site.
+/// How long the router must work without a break. That is long enough to include the restart that
+/// the controller requests if the node's site has changed.
 const SOAK: Duration = Duration::from_secs(10);
 /// How long the router may fail to work. Among 1,000 hosts, a restart takes 5 s.
 const OUTAGE_LIMIT: Duration = Duration::from_secs(15);
@@ -32,7 +33,8 @@ const FAULTS: [Code; 4] = [
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Predecessor {
-    /// The names of the peers that it reached. Only earlier versions compare them.
+    /// The names of the peers that it reached. This version only asks whether there were any; the
+    /// names are kept for earlier versions, which compare them.
     peers: BTreeSet<String>,
     /// The problems that it had, which are not held against its successor.
     problems: BTreeSet<Code>,
@@ -47,8 +49,8 @@ impl From<&Status> for Predecessor {
     }
 }
 
-/// Returns the peers that have answered on a direct datapath. Relays would hide a fault until the
-/// last node has it.
+/// Returns the peers that have answered on a direct datapath. Relayed peers do not count: nodes
+/// that are not yet updated could relay around a fault until the rollout had reached them all.
 fn reached(status: &Status) -> impl Iterator<Item = &Peer> {
     let direct = status
         .peers

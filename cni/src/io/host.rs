@@ -58,6 +58,7 @@ impl ThisHost {
 
     /// Waits a short while for a router that is starting.
     fn wait_for_start(&mut self) {
+        // ADD uses the router's second socket, which accepts file descriptors.
         let socket = weft_api::attach_socket(&self.socket);
         for _ in 0..START_RETRIES {
             if socket.exists() {

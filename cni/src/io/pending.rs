@@ -42,7 +42,8 @@ pub(super) fn store(directory: &Path, operation: &PendingOperation) -> io::Resul
         .custom_flags(nix::libc::O_NOFOLLOW)
         .open(&temporary)?;
     file.try_lock()?;
-    // The router may run as another user. The directory is private.
+    // The router may run as another user, so the file is world-readable. The mode of the directory
+    // keeps other users out.
     file.set_permissions(fs::Permissions::from_mode(0o644))?;
     file.write_all(crate::result::json(operation).as_bytes())?;
     file.sync_all()?;

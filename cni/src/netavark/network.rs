@@ -98,8 +98,9 @@ impl Network {
 
     /// The namespace of the containers' names.
     pub(super) fn namespace(&self) -> Option<&str> {
-        // Older networks call the option `group`, and Podman cannot edit a stored network. Ignoring
-        // it would take their containers out of their policies.
+        // Networks that an earlier version of Weft created call the option `group`, and Podman
+        // cannot edit a stored network. Ignoring it would take their containers out of their
+        // policies.
         self.option("namespace").or_else(|| self.option("group"))
     }
 
@@ -149,7 +150,7 @@ pub(super) fn create(input: &[u8]) -> Result<Value, Error> {
     network.mtu()?;
 
     stored["options"] = json!(network.options);
-    // With any other driver than its own, Podman allocates no addresses.
+    // An IPAM driver that Podman does not know keeps it from allocating addresses itself.
     stored["ipam_options"] = json!({"driver": "weft"});
     Ok(stored)
 }

@@ -244,7 +244,8 @@ fn error(query: &Message<&[u8]>, rcode: OptRcode) -> Vec<u8> {
 
 /// Encodes a response. Without records, it carries the zone's SOA in the authority section
 /// (RFC 2308). If the records exceed `max_size` bytes, it has those that fit and the TC bit. Most
-/// clients then retry over TCP, but musl before 1.2.4 uses what it got.
+/// clients then retry over TCP, but musl before 1.2.4 uses what it got. `zone` is `None` for an
+/// error response, which is not authoritative.
 fn compose(
     query: &Message<&[u8]>,
     rcode: OptRcode,

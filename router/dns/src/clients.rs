@@ -32,7 +32,7 @@ pub struct Client {
     /// Whether the container's policies are still pending from Kubernetes. Until they arrive, its
     /// queries are not forwarded.
     pub awaits_policies: bool,
-    /// Whether the container may have no external access, as on an `--internal` network of Docker.
+    /// Whether the container is denied external access, as on an `--internal` network of Docker.
     /// Its queries are not forwarded.
     pub is_internal: bool,
 }
@@ -43,7 +43,8 @@ pub struct Clients {
     by_address: BTreeMap<IpAddr, Arc<Client>>,
     policies: Arc<Policies>,
     /// Cached policy verdicts, keyed by [`Self::account`], resolver and protocol. Large policies
-    /// are slow to evaluate.
+    /// are slow to evaluate. Nothing invalidates an entry, because a change replaces the whole
+    /// `Clients`.
     verdicts: BTreeMap<(Option<IpAddr>, SocketAddr, Protocol), bool>,
 }
 

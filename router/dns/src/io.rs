@@ -50,7 +50,8 @@ struct Shared {
     slots: usize,
     zone: RwLock<Zone>,
     clients: Mutex<Clients>,
-    /// Wakes the queries that wait for the names of their container.
+    /// Wakes the queries that wait until their sender's namespace is known
+    /// (`Client::awaits_names`).
     clients_changed: Notify,
     /// Starts the server once the clients are set. An earlier start would forward queries that
     /// policies deny.
@@ -219,8 +220,8 @@ fn bound(kind: SockType, bridge: &str) -> io::Result<OwnedFd> {
         // Earlier connections may still be closing.
         setsockopt(&socket, sockopt::ReuseAddr, &true)?;
     } else {
-        // The rate limit counts a GSO frame once, so it must stay one query instead of
-        // becoming 128.
+        // The rate limit on a container's bridge port counts a GSO frame as one packet. With
+        // `UDP_GRO` it also arrives as one datagram, instead of being split into up to 128 queries.
         setsockopt(&socket, sockopt::UdpGroSegment, &true)?;
         // `SO_RCVBUFFORCE` and `SO_SNDBUFFORCE` fail in a user namespace. Fall back to the host's
         // buffer limits.

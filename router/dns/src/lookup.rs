@@ -2,8 +2,9 @@
 //!
 //! Every lookup tries the resolvers in the configured order, because the first may know names that
 //! the others do not. Each resolver gets a head start before the next is asked as well, and the
-//! first conclusive response wins. A resolver that a later one has overtaken counts as silent, and
-//! has only a short head start until it responds again.
+//! first conclusive response (such as records or NXDOMAIN, but not SERVFAIL) wins. A resolver that
+//! a later one has overtaken counts as silent, and has only a short head start until it responds
+//! again.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -16,7 +17,7 @@ const HEAD_START: Duration = Duration::from_secs(2);
 /// The head start of a silent resolver, which is enough for one in the LAN that has recovered.
 const SILENT_HEAD_START: Duration = Duration::from_millis(50);
 
-/// The silent resolvers, which all lookups share.
+/// The silent resolvers, which all lookups share. `io/upstream.rs` removes one when it responds.
 pub(crate) type Silent = BTreeSet<SocketAddr>;
 
 /// What to do next for a lookup.

@@ -2,6 +2,10 @@
 //!
 //! A lookup has three results: `None` if the name is no container's, the containers, or an empty
 //! list if it is ambiguous.
+//!
+//! A namespace is a group of containers, such as a Compose project, and a network is a Docker or
+//! Podman network. "The domain" is `weft.internal`. The holders of a name are the containers that
+//! have it as a name or an alias.
 
 use super::Named;
 
@@ -39,7 +43,8 @@ impl Scope<'_> {
                 .short(name, directory)
                 .or_else(|| self.with_network(name, directory));
         };
-        // Under the name of a namespace, only its own containers can have an alias.
+        // The whole name may also be an alias with a dot. `db.shop` then counts only for a
+        // container in the namespace `shop`, so that no other can capture that namespace's names.
         let is_owners_alias =
             |holder: &Named| holder.namespace() == Some(owner) && self.shares_network(holder);
         self.resolve_in_domain(name, directory)
@@ -117,7 +122,7 @@ impl Scope<'_> {
             return None;
         }
 
-        // A container hides an exposed host with the same name.
+        // A container hides a host (`weft expose`) with the same name.
         if found.iter().any(|holder| !holder.is_host) {
             found.retain(|holder| !holder.is_host);
         }

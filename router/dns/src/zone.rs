@@ -25,7 +25,8 @@ pub struct Named {
     pub peer: PeerName,
     /// The site of the container's host.
     pub site: nearest::SiteId,
-    /// Whether this is an exposed host. A container with the same name hides it.
+    /// Whether this is no container, but a host that has an overlay address (`weft expose`). A
+    /// container with the same name hides it.
     pub is_host: bool,
 }
 
@@ -133,8 +134,8 @@ impl Zone {
         }
     }
 
-    /// Replaces all containers of a peer. Those that the zone already shares with the caller are
-    /// not indexed again.
+    /// Replaces all containers of a peer. They are compared by `Arc` pointer, so one that is passed
+    /// in the same `Arc` as before is not indexed again.
     pub fn replace(&mut self, peer: PeerName, containers: Vec<impl Into<Arc<Named>>>) {
         let containers: Vec<Arc<Named>> = containers.into_iter().map(Into::into).collect();
         let before = self.of_peer.remove(&peer).into_iter().flatten();
@@ -237,7 +238,8 @@ impl Zone {
             if self.in_domain(&name, scope).is_some_and(leads_back) {
                 return dns_name(&format!("{name}.{DNS_DOMAIN}"));
             }
-            // Without a namespace, a name with dots has no form under the domain.
+            // Under the domain, the last label of a dotted name is read as a namespace. For a
+            // container without one, only the bare name can resolve.
             self.without_domain(&name, scope)
                 .is_some_and(leads_back)
                 .then_some(name)
@@ -318,8 +320,8 @@ impl Directory for Zone {
 
 /// Returns the addresses of containers that share a name. Those on unreachable hosts, and then
 /// those that are not ready, are omitted unless no others exist: clients cope better with a timeout
-/// than with NXDOMAIN, and the members of a cluster must find each other before they become
-/// healthy.
+/// than with NXDOMAIN, and the members of a clustered application must find each other before they
+/// become healthy.
 fn best_addresses(containers: &[&Named], unreachable: &BTreeSet<PeerName>) -> BTreeSet<IpAddr> {
     let rank = |one: &Named| {
         let is_reachable = !unreachable.contains(&one.peer);

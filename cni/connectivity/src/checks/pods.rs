@@ -1,4 +1,7 @@
 //! Checks direct connectivity between pods and nodes, without services.
+//!
+//! Every node has one test pod on the pod network (`pods`), and one on the host network (`hosts`),
+//! which stands for the node. One node has an extra pod (`single`) for the same-node checks.
 
 use std::net::SocketAddr;
 

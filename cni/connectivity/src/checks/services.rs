@@ -1,4 +1,8 @@
 //! Checks services from pods and nodes, node ports, host ports, DNS and external connectivity.
+//!
+//! `manifest.rs` creates the services. `pods`, `sticky` (session affinity) and `headless` have a
+//! backend on every node. `single` and `local` (`externalTrafficPolicy: Local`) are node ports with
+//! one backend in all, and `empty` has none.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -246,7 +250,7 @@ fn node_ports(cluster: &Cluster) -> Vec<Check> {
     let tcp_port = cluster.node_port("single", "TCP");
     let udp_port = cluster.node_port("single", "UDP");
     let local_port = cluster.node_port("local", "TCP");
-    // The pods' `hostPort` follows the port of the servers on the host network.
+    // The pods' `hostPort` is one above the port of the servers on the host network.
     let host_port = Some(cluster.host_port + 1);
 
     let backend_node = cluster.single.as_ref().map(|pod| &pod.node);

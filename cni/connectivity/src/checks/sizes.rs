@@ -20,8 +20,8 @@ const BULK_BYTES: u32 = 8 << 20;
 /// The number of connections in the `tcp-many` check.
 const MANY: u16 = 200;
 
-/// The number of pods that send to the multicast group. More senders could hit the flood rate
-/// limit.
+/// The number of pods that send to the multicast group. More senders could hit the routers' rate
+/// limit for flooded frames.
 const SENDERS: usize = 3;
 
 const MTU_ADVICE: &str = "\

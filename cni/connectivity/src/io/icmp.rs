@@ -37,7 +37,7 @@ pub(super) async fn ping(to: IpAddr) -> io::Result<()> {
     let socket = UdpSocket::from_std(socket.into())?;
 
     // A raw socket also receives the replies to other pings, so use a unique payload to recognise
-    // ours.
+    // ours. The socket's memory address tells the concurrent pings of this process apart.
     let payload = format!("weft {} {:p}", std::process::id(), &raw const socket).into_bytes();
     for sequence in 0..3 {
         socket
@@ -75,7 +75,8 @@ async fn wait_for_reply(socket: &UdpSocket, payload: &[u8]) {
 }
 
 fn request(sequence: u8, payload: &[u8]) -> Vec<u8> {
-    // Type, code, checksum (2 bytes), identifier (2) and sequence number (2).
+    // Type, code, checksum (2 bytes), identifier (2) and sequence number (2). The identifier is
+    // arbitrary, because replies are matched by their payload.
     let mut packet = vec![REQUEST, 0, 0, 0, 0x57, 0x65, 0, sequence];
     packet.extend(payload);
     let sum = checksum(&packet).to_be_bytes();

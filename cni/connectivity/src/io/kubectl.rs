@@ -108,7 +108,8 @@ impl Kubectl {
     }
 
     /// Runs `weft` in a container and parses its JSON output. The exit code is ignored, because the
-    /// JSON has the same information.
+    /// JSON has the same information. `pod` holds the arguments of `kubectl exec` that select the
+    /// container.
     pub(super) async fn weft<T: DeserializeOwned>(
         &self,
         pod: &[&str],

@@ -1,4 +1,7 @@
 //! Runs the actions of one test pod concurrently.
+//!
+//! `server.rs` describes the protocol. A server's identity is the name of its pod. A marker is a
+//! string that the encryption check looks for in captured packets; other requests leave it empty.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -51,6 +54,7 @@ pub fn probe(actions: &str) -> io::Result<String> {
         }
         let mut found = BTreeMap::new();
         while let Some(done) = running.join_next().await {
+            // A task that has panicked leaves the list short, which `run.rs` treats as a failure.
             found.extend(done.ok());
         }
         found.into_values().collect::<Vec<ActionResult>>()

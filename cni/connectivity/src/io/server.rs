@@ -6,6 +6,9 @@
 //!       "echo\n" DATA     ──►  the same data
 //! UDP:  "MARKER\n……"      ──►  one line of JSON, padded to the size of the request
 //! ```
+//!
+//! The marker, which may be empty, is a string that the encryption check looks for in captured
+//! packets. The response repeats it, so that both directions are checked.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -60,6 +63,7 @@ pub fn serve(port: u16) -> io::Result<()> {
                         let answering = answer(stream, from.ip().to_canonical(), Arc::clone(&pod));
                         tokio::spawn(timeout(LIFETIME, answering));
                     }
+                    // An error such as `EMFILE` persists, so an immediate retry would spin.
                     Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
                 },
             }

@@ -1,4 +1,7 @@
 //! Captures packets on one interface and searches them for markers.
+//!
+//! The `secret` marker is sent through the overlay, and shows up only if that is unencrypted. The
+//! `control` marker bypasses the overlay, and proves that the capture works (`checks/wire.rs`).
 
 use std::io;
 use std::net::IpAddr;

@@ -22,7 +22,9 @@ use crate::members::{Container, Image, Network};
 
 /// Request timeout. Docker blocks inspect requests for a container while it is starting.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// How long Docker must answer none of the pending requests for them to count as blocked.
+/// After this long without any response, `Docker::starting` takes the remaining inspect requests
+/// for blocked. A longer time delays each restart of a container; a shorter one mistakes a slow
+/// response for a start.
 const BLOCKED_AFTER: Duration = Duration::from_millis(500);
 /// Lists the containers that could start again. The filter is `{"status":["exited","restarting"]}`,
 /// URL-encoded.
@@ -173,7 +175,8 @@ impl Docker {
         self.read("/containers/json?all=1").await
     }
 
-    /// Inspects a container, and drops a Compose project that only its image names.
+    /// Inspects a container, and drops its Compose project label if that may be inherited from the
+    /// image (`members/image.rs`).
     pub(crate) async fn container(&self, id: &str) -> Result<Container> {
         let mut container: Container = self.read(&format!("/containers/{id}/json")).await?;
         if let Some(image) = container.image_to_compare() {
@@ -187,7 +190,7 @@ impl Docker {
     ///
     /// No event announces a start. But Docker locks a container until it has its address, so a
     /// request to describe it blocks, while the list needs no lock. A daemon that is restoring its
-    /// containers answers nothing, and all count.
+    /// containers answers nothing, so all of `stopped` count as starting.
     pub(crate) async fn starting(
         &self,
         mut stopped: Vec<StoppedContainer>,

@@ -59,7 +59,8 @@ impl Host {
                 result => return result,
             };
             if !client.has_time() {
-                // The deadline has cut this attempt short, so only an earlier one knows the cause.
+                // The deadline has cut this attempt short, so its error may be a mere timeout.
+                // Prefer that of the previous attempt.
                 return Err(cause.unwrap_or(error));
             }
             cause = Some(error);

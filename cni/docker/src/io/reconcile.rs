@@ -3,8 +3,12 @@
 //! containers that exited while this plugin or the router was down. What it finds goes into the
 //! plugin's heartbeats.
 //!
-//! Events are read beside the scans, because a scan can wait seconds for Docker, and a container
-//! that is stopping must lose its clients at once.
+//! A scan is one full comparison of Docker with the router. Events are read concurrently, because a
+//! scan can wait seconds for Docker, and a container that is stopping must stop being a backend of
+//! VIPs and shared DNS names at once.
+//!
+//! An attachment's `netns` is not a path here, but a placeholder made from Docker's endpoint ID
+//! (`driver::netns`).
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,11 +34,11 @@ use crate::members::{Container, Members, Neighbours, Network, Unlisted, members,
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The longest time between two scans, in case an event was lost.
 const SCAN_INTERVAL: Duration = Duration::from_secs(60);
-/// How long Docker's API must fail before the router is told. A scan also fails when it meets the
-/// removal of a network.
+/// How long Docker's API must fail before the router is told. Single failures are normal: a network
+/// may be removed between being listed and being inspected.
 const REPORT_AFTER: Duration = Duration::from_secs(10);
-/// How long Docker's API must fail before its networks no longer count, as when Docker has been
-/// uninstalled.
+/// How long Docker's API must fail before the heartbeat says that no network needs this plugin, as
+/// when Docker has been uninstalled.
 const FORGET_AFTER: Duration = Duration::from_secs(60);
 
 /// The result of the last scan.
@@ -110,10 +114,11 @@ pub(crate) struct Reconciler {
     driver: String,
     findings: watch::Sender<Findings>,
     /// The containers by the `netns` of their attachments, which is new at each start. The lock is
-    /// held while the router is called, so that registrations arrive in order, but never while
-    /// Docker is.
+    /// held while the router is called, so that registrations arrive in order, but never during a
+    /// call to Docker, which can block for seconds.
     inspected: Mutex<BTreeMap<String, Inspected>>,
-    /// The containers on no Weft network, by their IDs. Each is inspected once.
+    /// The containers on no Weft network, by their IDs. Each is inspected once, to warn if it seems
+    /// meant for Weft (`Container::left_out`).
     outsiders: RefCell<BTreeMap<String, Container>>,
     /// The IDs of the containers that have had no event since they were inspected.
     unchanged: RefCell<BTreeSet<String>>,
@@ -176,8 +181,8 @@ impl Reconciler {
         }
     }
 
-    /// Tells the router if the event begins the stop of a container. After a failure, the next scan
-    /// does.
+    /// Tells the router if the event begins the stop of a container. If that call fails, the next
+    /// scan repeats it.
     async fn note_stop(&self, event: &Event) {
         let Some(signal) = event.signal() else { return };
         let mut inspected = self.inspected.lock().await;
@@ -242,7 +247,8 @@ impl Reconciler {
     /// Compares the router with Docker. Returns the longest time until the next scan.
     async fn scan(&self, unlisted: &mut Unlisted) -> Result<Duration> {
         // Ask the router first: a container that has a name by then is one that Docker has already
-        // listed.
+        // listed. If the lists below lack it, it has exited, and is not still starting. `Unlisted`
+        // relies on that.
         let Response::Status(status) = self.host.call(Request::Status).await? else {
             bail!(ApiError::failed("unexpected response to a status request"));
         };
@@ -285,8 +291,8 @@ impl Reconciler {
         })
     }
 
-    /// Inspects those of these containers that are new, and forgets all others. After a failure,
-    /// the next scan does.
+    /// Inspects those of these containers that are new, and forgets all others. The next scan
+    /// repeats a failed inspection.
     async fn inspect_outsiders(&self, ids: &BTreeSet<String>) {
         self.outsiders.borrow_mut().retain(|id, _| ids.contains(id));
         let new = ids
@@ -424,10 +430,11 @@ impl Reconciler {
         false
     }
 
-    /// Sends the router what it lacks about a container. The health goes first, because the names
-    /// make it a backend.
+    /// Sends the router what it lacks about a container. The health goes first, because VIPs and
+    /// DNS find a container by its names, and would otherwise use one that is not ready.
     async fn register(&self, attachment: &Attachment, container_id: &str) -> Result<()> {
-        // The mark is set before the inspection, so that an event in the meantime clears it again.
+        // The ID enters `unchanged` before the inspection, so that an event in the meantime removes
+        // it again.
         let has_changed = self.unchanged.borrow_mut().insert(container_id.to_owned());
         let is_new = !self.inspected.lock().await.contains_key(&attachment.netns);
         if has_changed || is_new {

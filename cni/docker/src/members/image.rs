@@ -1,4 +1,5 @@
-//! Keeps an image from choosing the namespace of its containers.
+//! Keeps an image from choosing the namespace of its containers. The namespace comes from the
+//! Compose project label, and decides which DNS names and policies apply.
 //!
 //! Docker merges the labels of the image into those of a container, and `docker compose build` puts
 //! the project among them. So the project counts only if a label shows that it was given when the
@@ -11,8 +12,9 @@ use super::{Container, PROJECT};
 
 /// Compose sets this label on every container, together with the project.
 const CONFIG_HASH: &str = "com.docker.compose.config-hash";
-/// Compose 2 also records the ID of the image. That is a hash over the image's labels, so it cannot
-/// be one of them.
+/// Compose 2 also records the ID of the image. That is a hash over the image's labels, so an image
+/// cannot carry its own ID as a label. A match therefore proves that the label was set on the
+/// container.
 const IMAGE_ID: &str = "com.docker.compose.image";
 
 /// An image in the Docker API.
@@ -60,8 +62,8 @@ impl Container {
         }
     }
 
-    /// Reports a project that was dropped, because a `--label` that repeats the image's looks the
-    /// same.
+    /// Reports a project that was dropped, because the user may have meant it: a `--label` with the
+    /// same value as the image's cannot be told from an inherited one.
     pub(super) fn ignored_project(&self) -> Option<IgnoredOption> {
         let namespace = weft_api::project_namespace(self.inherited_project.as_ref()?);
         Some(IgnoredOption {

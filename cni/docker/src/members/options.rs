@@ -33,7 +33,7 @@ impl Neighbours<'_> {
 }
 
 impl Container {
-    /// Returns the options that do not work for `endpoint`, as in [`Self::names`].
+    /// Returns the options that do not work for `endpoint`, a placeholder from `driver::netns`.
     pub(crate) fn ignored_options(
         &self,
         endpoint: &str,
@@ -79,8 +79,8 @@ impl Container {
         Some((self.name.clone(), ignored))
     }
 
-    /// Finds a link whose alias only Docker knows, so that it ends when the target moves to another
-    /// host.
+    /// Finds a link whose alias only Docker knows, so that it stops resolving when the target moves
+    /// to another host.
     fn link(&self, connection: &Connection, neighbours: &Neighbours<'_>) -> Option<IgnoredOption> {
         let (target, alias) = connection
             .links

@@ -135,6 +135,7 @@ fn node(object: &NodeObject) -> Node {
 pub(crate) fn endpoint(object: &NodeObject) -> weft_policy::Pod {
     let addresses = object.status.iter().flat_map(|status| &status.addresses);
     weft_policy::Pod {
+        // The space keeps this apart from the name of any pod.
         name: format!("node {}", object.name_any()),
         labels: weft_policy::labels(object.labels().clone()),
         // A node's address list also contains host names, which fail to parse and are skipped.

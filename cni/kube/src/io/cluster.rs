@@ -18,7 +18,8 @@ use super::error_log::ErrorLog;
 use super::files::Files;
 use super::router::Router;
 
-/// The annotation that names the founder. Unlike the data of an immutable ConfigMap, it can change.
+/// The annotation that names the founder, the one peer that may create IPAM's address ring. Unlike
+/// the data of an immutable ConfigMap, it can change.
 const FOUNDER: &str = "weft.dev/founder";
 /// How often a ready router is compared with the ConfigMap again.
 const INTERVAL: Duration = Duration::from_secs(30);

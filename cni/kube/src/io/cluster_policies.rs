@@ -1,8 +1,8 @@
 //! Lists and watches `ClusterNetworkPolicy`, whose CRD may be installed, upgraded or removed at any
 //! time.
 //!
-//! Any version that the API server serves is used. What Weft cannot read in a later one allows
-//! nothing, and is reported.
+//! Any version that the API server serves is used. If a policy of a later version has parts that
+//! Weft does not understand, they allow no traffic, and are reported.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ const VERSIONS: [&str; 2] = ["v1beta1", "v1alpha2"];
 /// How often a missing CRD is looked for.
 const INTERVAL: Duration = Duration::from_secs(20);
 
-/// A policy of either kind.
+/// A `NetworkPolicy` or a `ClusterNetworkPolicy`.
 pub(super) type PolicyObject = Object<Value, IgnoredAny>;
 
 /// A version of the CRD that the API server serves, and the result of listing it.

@@ -16,8 +16,8 @@ const MEMBERS: &str = "members";
 /// Polling interval while waiting for the first config file.
 const INTERVAL: Duration = Duration::from_millis(50);
 
-/// The contents of the files that depend on a pod's settings. The pod restores them if it takes the
-/// node back from another.
+/// The contents of the files that depend on a pod's settings. During a rollout, the node's new Weft
+/// pod overwrites them. The old pod restores them if it has to run the router again.
 pub(crate) struct Snapshot {
     settings: String,
     range: String,

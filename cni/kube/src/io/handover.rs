@@ -1,7 +1,7 @@
 //! Decides which of a node's Weft pods runs the router, without the API server.
 //!
 //! The pods share these files beside the router's socket. They may differ in version, so the names
-//! are a format. The kernel releases the locks of a pod that dies.
+//! must not change. The kernel releases the locks of a pod that dies.
 //!
 //! ```text
 //! router.lock        held by the pod whose router runs
@@ -9,6 +9,9 @@
 //! standby.lock       held by an old pod that would take the node back
 //! predecessor.json   how well the last router worked, until another has matched that
 //! ```
+//!
+//! To have the node is to run its router. A new pod's router is on trial until it has worked as
+//! well as the previous one (`trial.rs`). `supervisor.rs` moves a pod between the roles.
 
 use std::fs::{self, File, TryLockError};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -24,7 +27,8 @@ const ROUTER: &str = "router.lock";
 const SUCCESSOR: &str = "successor.lock";
 const STANDBY: &str = "standby.lock";
 const PREDECESSOR: &str = "predecessor.json";
-/// The polling interval of a pod that is next in line. It adds to the pause of the traffic.
+/// The polling interval of a pod that is next in line. It adds to the time for which the node has
+/// no router.
 const QUICK_POLL: Duration = Duration::from_millis(5);
 /// The polling interval of a pod that may wait for days.
 const SLOW_POLL: Duration = Duration::from_millis(100);
@@ -63,6 +67,8 @@ impl Handover {
             let is_next = match role {
                 Role::Successor if role_lock.is_some() => true,
                 Role::Standby => !self.has_successor(),
+                // A successor without its lock, as while the API server is down, displaces no
+                // router, but takes a node that no other pod wants.
                 Role::Successor | Role::LastResort => !self.has_successor() && !self.has_standby(),
             };
             if is_next && let Some(lock) = self.try_lock(ROUTER)? {

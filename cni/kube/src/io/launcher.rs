@@ -28,8 +28,8 @@ impl Launcher {
             Some(configured) => configured.clone(),
             None => self.files.range()?,
         };
-        // Without IPAM there is no ring to found, and no address that two clusters could both
-        // allocate.
+        // The ID keeps two clusters from allocating the same addresses, so a router without IPAM
+        // (the range `none`) needs none.
         let id = self.files.cluster_id()?;
         if !id.is_empty() && range != "none" {
             command.env("WEFT_CLUSTER_ID", id);
@@ -40,7 +40,8 @@ impl Launcher {
         Ok(command)
     }
 
-    /// Fails if the router would refuse its settings or its state. Another router may be running.
+    /// Fails if the router would refuse its settings or its state. This is safe while the router of
+    /// the node's old pod still runs.
     pub(crate) fn check(&self) -> Result<()> {
         let status = self
             .command()?

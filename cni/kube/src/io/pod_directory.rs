@@ -7,6 +7,8 @@
 //! weft.sock    a link to the router's socket while that router is this pod's; `kube` uses no other
 //! serving      this pod's router has been able to attach pods, so `plugin` installs the CNI plugin
 //! ```
+//!
+//! `kube` and `plugin` are containers of the pod, beside the one that runs the router.
 
 use std::fs;
 use std::io::ErrorKind;

@@ -4,8 +4,9 @@
 //! A push is up to two requests: the fixed and egress addresses of pods, then an update of the
 //! policies ([`weft_kube::policies`]) with the pods that may start ([`weft_kube::confirmation`]).
 //!
-//! The first policy starts a list of all pods ([`weft_kube::scope`]). Nothing is pushed until that
-//! is complete: new pods wait, and no policy is enforced without the peers that it admits.
+//! Without policies, a node normally watches only its own pods. The first policy makes it list
+//! those of all nodes ([`weft_kube::scope`]). Nothing is pushed until that is complete: new pods
+//! wait, and no policy is enforced without the peers that it admits.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -44,7 +45,8 @@ use super::watch_cache::{self, REPORT_INTERVAL, WatchCache};
 const DEBOUNCE: Duration = Duration::from_millis(20);
 /// Retry interval after a failed request.
 const RETRY: Duration = Duration::from_secs(2);
-/// How often a pod without a router looks for one.
+/// How often to check whether this Weft pod has a router yet. During a rollout, the node's other
+/// pod may still run it.
 const ROUTER_INTERVAL: Duration = Duration::from_millis(250);
 /// The interval of empty updates. A router that has restarted refuses one, and then gets
 /// everything.
@@ -71,8 +73,10 @@ struct Caches {
     cluster_policies: WatchCache<PolicyObject, Object>,
 }
 
-/// Keeps the local router's policies up to date. No pod may start unless the router `is_ours`.
-/// Never returns. Sends the addresses of this node's pods to `pods_here`.
+/// Keeps the local router's policies up to date. No pod may start unless the router `is_ours`, that
+/// is, in the same Weft cluster as the other nodes. `keeps_reservations` is true on the one node
+/// that expires unused static IPs. Never returns. Sends the addresses of this node's pods to
+/// `pods_here`.
 pub(crate) async fn serve(
     client: Client,
     node: String,
@@ -148,7 +152,8 @@ struct Pusher {
     router: Router,
     error_log: ErrorLog,
     updates: Updates,
-    /// When the router last got addresses, and those of the local pods among them.
+    /// When the router last got addresses, and those of the local pods among them. `None` at first
+    /// and after a failed push.
     addresses: Option<(Instant, PodAddresses)>,
     /// When the next push is due.
     next: Instant,
@@ -343,7 +348,8 @@ impl Caches {
         }
         self.scope = scope;
         self.pods = watch_pods(&self.client, self.node.clone(), scope);
-        // The new cache will not report the pods that are deleted before its list.
+        // Start from scratch: the new cache reports no deletion for a pod that only the old one
+        // had.
         *updates = Updates::new(rand::random());
     }
 

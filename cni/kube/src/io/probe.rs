@@ -1,5 +1,6 @@
 //! The readiness probe of the pod. A TCP port would not do, because both pods of a rollout are on
-//! the host's network.
+//! the host's network and would compete for it. `weft-kube ready` asks the supervisor over a unix
+//! socket instead.
 
 use std::io::Read as _;
 use std::os::unix::net::UnixStream;

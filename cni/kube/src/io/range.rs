@@ -112,6 +112,7 @@ impl RangeController {
     /// Reports conflicts with the range, and sends the router the service CIDR and the addresses of
     /// the API servers.
     async fn check(&self, router: &Router) -> Result<()> {
+        // A router without IPAM has no range.
         let Some(range) = router.status().await?.ipam.range else {
             return Ok(());
         };

@@ -86,7 +86,8 @@ pub(crate) async fn serve(
                 continue;
             }
             () = sleep_until(write_at) => {
-                // A pod that has not taken over may have another pool.
+                // During a rollout, the node's two Weft pods may have different pools. Only the one
+                // that runs the router writes.
                 write_at = if router.exists() {
                     next_time(caches.write(&assigner, &client).await, &mut error_log)
                 } else {
@@ -145,7 +146,7 @@ impl Caches {
         ours
     }
 
-    /// Sends the recorded VIPs to the router, once they are known.
+    /// Sends the router the VIPs in the services' status, once both caches are complete.
     async fn push(&self, assigner: &Assigner, router: &Router) -> Result<()> {
         if let Some(services) = self.vips(assigner) {
             router.call(Request::SetServices { services }).await?;

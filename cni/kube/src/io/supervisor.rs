@@ -8,8 +8,10 @@
 //!                                    LastResort              Standby ────────────┘
 //! ```
 //!
-//! A standby stays ready. Kubernetes deletes an old pod that is not, and then goes on to the next
-//! node.
+//! During a rollout a node has two pods, and the one that runs the router "has the node"
+//! (`handover.rs`). The new router is on trial until it has worked as well as the old one
+//! (`trial.rs`). Meanwhile the old pod stands by, and reports ready: otherwise Kubernetes would
+//! delete it and go on to the next node.
 
 use std::path::PathBuf;
 use std::process::ExitStatus;
@@ -163,7 +165,8 @@ impl Supervisor {
         Role::Standby
     }
 
-    /// There is no second attempt, because each may cost the node's traffic.
+    /// Makes this pod unready. It does not ask for the node again, because each attempt may
+    /// interrupt the node's traffic.
     fn give_up(&self, reason: &str) -> Role {
         let text = format!(
             "this pod has given the node back: {reason}; roll back, or delete this pod to try again"
@@ -238,7 +241,8 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Stops the router of a pod that takes no lock, because it has no pod directory.
+    /// Stops a router that runs although this pod holds the lock. That happens if the old pod has
+    /// no `--pod-dir`, and so takes no part in the handover.
     async fn stop_unsupervised(&self) {
         let Ok(status) = self.status().await else {
             return;
@@ -287,8 +291,9 @@ impl Supervisor {
         };
         run.last_answer = Some(Instant::now());
 
-        // The old CNI plugin stays for as long as the old router may return. Otherwise pods do not
-        // wait for the trial.
+        // This mark lets the container `plugin` install our CNI plugin. The old plugin must stay
+        // while a standby may bring the old router back. Without a standby, new pods need not wait
+        // for the end of the trial.
         if obstacles.is_empty() && (self.trial.is_none() || !self.handover.has_standby()) {
             self.pod.mark_serving()?;
         }
@@ -339,7 +344,8 @@ impl Supervisor {
         None
     }
 
-    /// A router exits with 0 if it was asked to restart, or was reset.
+    /// Reports the router's exit to the probe and the trial. Exit code 0 is no crash: the router
+    /// was asked to restart, or was reset.
     fn handle_exit(&mut self, exit: ExitStatus, run: &Run) -> Option<Release> {
         let reason = format!("the router has ended ({exit})");
         if !exit.success() {
@@ -363,6 +369,7 @@ impl Supervisor {
     /// Returns whether Kubernetes or another pod wants this one to stop its router.
     fn poll_release(&mut self) -> Option<Release> {
         self.poll_sigterm();
+        // A deleted pod need not wait for a replacement if a standby can take over.
         if let Some(deadline) = self.deadline
             && (deadline <= Instant::now() || self.handover.has_standby())
         {

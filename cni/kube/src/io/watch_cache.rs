@@ -36,8 +36,8 @@ pub(crate) struct WatchCache<K, T> {
     /// All objects by name, or by `NAMESPACE/NAME` if namespaced. `None` until the initial list is
     /// complete.
     pub(crate) all: Option<BTreeMap<String, T>>,
-    /// The objects received so far from a list request that is still in progress. One that `all`
-    /// has in the same form is `None`, so that a new list does not double the memory.
+    /// The objects received so far from a list request that is still in progress. The value is
+    /// `None` if it equals that in `all`, so that a new list does not double the memory.
     listed: BTreeMap<String, Option<T>>,
     events: Events<K>,
     /// Extracts the value to cache from an object.

@@ -84,7 +84,8 @@ pub(super) async fn serve(
                 if !is_same_bridge() {
                     return;
                 }
-                // While the control plane is busy, the losses add up for a later report.
+                // While the control plane is busy, the counts of refused and evicted tasks add up
+                // for a later report.
                 let Ok(permit) = events.try_reserve() else { continue };
                 let mut losses = Vec::from_iter(waiting.take_losses());
                 losses.extend(connections.take_losses());
@@ -172,7 +173,8 @@ async fn answer(
     query: &[u8],
     transport: Transport,
 ) -> Option<Vec<u8>> {
-    // On timeout, the sender has no namespace.
+    // A name's meaning depends on the sender's namespace, which Docker reveals only after the
+    // container has started. On timeout, the query is answered without one.
     let _ = timeout(NAMES_TIMEOUT, wait_for_names(shared, sender)).await;
     match reply(shared, sender, query, transport) {
         Reply::Answer(answer) => Some(answer),

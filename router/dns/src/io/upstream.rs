@@ -1,4 +1,7 @@
 //! Forwards queries to the host's resolvers. Responses are not cached.
+//!
+//! `lookup.rs` decides which resolver to ask when. A resolver is "silent" from when a later one
+//! answers ahead of it until it responds again.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -38,6 +41,7 @@ pub fn container_resolv_conf() -> String {
     crate::resolvers::for_container(&configuration(), hostname.trim())
 }
 
+/// An unreadable file counts as empty, which makes localhost the resolver.
 fn configuration() -> String {
     String::from_utf8_lossy(&std::fs::read(CONFIGURATION).unwrap_or_default()).into_owned()
 }
@@ -102,7 +106,8 @@ impl Forwarder {
         else {
             return (resolver, None);
         };
-        // This is done here, because the attempt may have outlived its lookup.
+        // The resolver has recovered. `Lookup` cannot note that, because the attempt may have
+        // outlived its lookup.
         self.silent().remove(&resolver);
         (resolver, Some(response))
     }
@@ -126,8 +131,9 @@ impl Forwarder {
     }
 }
 
-/// Queries one resolver. Many resolvers leave a truncated response empty, so it is refilled for
-/// clients without TCP.
+/// Queries one resolver. Many resolvers leave a truncated response empty, which is useless to a
+/// client that cannot retry over TCP. So the records are fetched over TCP, and as many as fit are
+/// returned.
 async fn exchange(resolver: SocketAddr, query: &[u8], transport: Transport) -> io::Result<Vec<u8>> {
     if transport == Transport::Tcp {
         return query_tcp(resolver, query).await;

@@ -28,8 +28,8 @@ impl Zone {
         self.sites = sites;
     }
 
-    /// Like [`Zone::find`], but knows the prefix. A container called `nearest` cannot capture a
-    /// name that way.
+    /// Like [`Zone::find`], but also handles `nearest.NAME`. `NAME` is tried first, so a container
+    /// called `nearest` in a namespace `NAME` cannot capture the query.
     pub(crate) fn find_nearest<'a>(&self, name: &'a str, scope: Scope<'_>) -> Option<Found<'a>> {
         let Some(service) = name.strip_prefix("nearest.") else {
             return self.find(name, scope);
