@@ -112,6 +112,8 @@ impl Peers {
         let handshakes = Handshakes::new(handshakes, config.sleeve_entropy);
         mesh.vacate_targets(saved_targets(&config.launch.vacant_targets));
         mesh.set_hints(&config.launch.hints, now);
+        // The type of the value selects the record entry. `()` is the ID of one that exists only
+        // once per record.
         mesh.set(&(), config.remove_after.map(RemoveAfter).as_ref(), now);
         let has_rates = config.link_rates != entries::LinkRates::default();
         mesh.set(&(), has_rates.then_some(&config.link_rates), now);
@@ -134,7 +136,8 @@ impl Peers {
             tracing::warn!(%reason, "ignoring part of the saved IPAM state");
         }
 
-        // The cache of peer records may be missing, but the ring also shows that there are peers.
+        // Another owner in the saved IPAM ring proves that there are peers to wait for, even if
+        // their cached records are missing.
         let mut owners = allocator
             .iter()
             .flat_map(|allocator| allocator.owners().into_keys());
@@ -195,8 +198,8 @@ impl Peers {
         self.network.mesh.forget_targets(&replaced, now);
         let Joining { configured, added } = &mut self.network.joining;
         added.retain(|target| !replaced.contains(target));
-        // A complete list repeats the configured peers, which must still go when the config drops
-        // them.
+        // With `replace`, the list may repeat the configured targets. Those are not saved in
+        // `added`, or they would still be dialled after their removal from the config.
         added.extend(
             targets
                 .iter()

@@ -16,6 +16,11 @@
 //! A router enforces the last policies that it had, however stale, and `lagging` names the hosts on
 //! which they are. Only what it knows nothing about stays closed: a container has no network until
 //! `permits` has admitted it.
+//!
+//! Containers that no policy can tell apart share an *identity*. An *endpoint* here is what a
+//! policy selects, such as a local container or an identity, given as an index into
+//! `Policies::endpoints`. A *backend* is a container on another host to which this host forwards
+//! the clients of a VIP (`exemptions`).
 
 mod applied;
 mod denials;
@@ -138,7 +143,8 @@ pub struct SavedPolicies {
 pub struct PolicyStart {
     /// Whether pods wait until `weft-kube` has confirmed their policies.
     pub awaits_kubernetes: bool,
-    /// The stamp of the permits that the previous run left in the kernel.
+    /// The upper half of the policy hash, which the previous run left in the kernel with its
+    /// permits.
     pub stamp: Option<u32>,
 }
 
@@ -267,7 +273,8 @@ impl PolicyEngine {
         self.applied.is_empty() && self.kubernetes.is_empty()
     }
 
-    /// Returns the part of the hash that is kept in the kernel.
+    /// Returns the part of the hash that is kept in the kernel, by which the next run recognizes
+    /// the rules of its saved policies.
     fn stamp(&self) -> u32 {
         u32::try_from(self.hash >> 32).expect("32 bits")
     }
@@ -295,9 +302,9 @@ impl PolicyEngine {
     pub(crate) fn follow_startup(&mut self, mesh: &Mesh) -> bool {
         let startup = mesh.startup();
         let had_applied = mesh.cluster_entries().has_had::<AppliedPolicy>();
-        // A deleted policy leaves a tombstone, so the entries of a cluster that has had policies
-        // show that. If they do not, they are older than the kernel's rules, unless a peer that has
-        // lost nothing has the same.
+        // Even a deleted policy leaves a tombstone. So if this host has had a policy and the
+        // cluster entries show no trace of one, they are presumed lost. That is refuted if a peer
+        // that knows the cluster's policies has the same hash.
         let are_lost = self.had_policy && !had_applied && !self.kubernetes.is_in_use();
         let is_refuted = are_lost && startup.catch_up == CatchUp::Done && self.is_confirmed(mesh);
         let had_policy = had_applied || (self.had_policy && !is_refuted);
@@ -364,8 +371,8 @@ impl PolicyEngine {
         }
     }
 
-    /// Returns the hash of the applied policies; `None` if they may never have been those of the
-    /// cluster.
+    /// Returns the hash of the applied policies; `None` while this router has yet to receive the
+    /// cluster's policies, or has lost them.
     pub(crate) fn known_hash(&self) -> Option<PolicyHash> {
         self.missing_applied.is_none().then_some(self.hash)
     }
@@ -630,8 +637,9 @@ impl PolicyEngine {
         elements > 0
     }
 
-    /// Follows an address that is or was a backend, and returns how many sets have changed. Returns
-    /// `None` for the first or last replica of its kind, whose chains must come or go.
+    /// Follows an address that is or was a backend, and returns how many sets have changed.
+    /// Backends with the same endpoints and IP version share nftables chains. Returns `None` for
+    /// the first or last of those, because only a full update adds or removes chains.
     fn move_backend(&mut self, address: IpAddr, endpoints: Vec<u32>) -> Option<usize> {
         let mut changed = 0;
         if let Some(before) = self.resolved.backends.remove(&address) {
@@ -668,8 +676,8 @@ impl PolicyEngine {
         self.changed = false;
     }
 
-    /// Builds the rules for the kernel. `pods` has the endpoint of each local container in the
-    /// policies of Kubernetes, and `first` is that of the first one in the applied policies.
+    /// Builds the rules for the kernel. A local container can have one endpoint per source: for the
+    /// `n`th, `pods[n]` in the policies of Kubernetes, and `first + n` in the applied ones.
     fn compile(
         &self,
         mut policies: Policies,
@@ -726,8 +734,8 @@ impl PolicyEngine {
         let permits = self
             .had_policy
             .then(|| self.permits(members, &closed, workloads.has_docker));
-        // The policies of other hosts rely on this host's anti-spoofing, even if they isolate no
-        // container here.
+        // Protected tables survive `nft flush ruleset`. That matters even if no container here is
+        // isolated, because the policies on other hosts rely on this host's anti-spoofing.
         let is_protected = self.had_policy && !(self.is_empty() && closed.is_empty());
         let resolved = Resolved {
             policies: Arc::new(policies),

@@ -50,7 +50,8 @@ pub(crate) struct Overview<'a> {
     pub(crate) observed: &'a Observations,
     /// Whether the last write of the state has failed.
     pub(crate) cannot_save: bool,
-    /// Whether addresses of departed routers have waited too long for their heirs.
+    /// Whether addresses of departed routers have taken too long to pass to the routers that
+    /// inherit them.
     pub(crate) is_inheritance_overdue: bool,
     pub(crate) now: Instant,
 }
@@ -121,6 +122,7 @@ impl Overview<'_> {
 
     /// Returns a warning for each peer whose IPAM range or IPv6 prefix differs from this router's.
     fn mismatches(&self) -> Vec<Problem> {
+        // Without a range there is no allocator, so the default is never shown.
         let ours = self.settings.range.unwrap_or_default();
         let ranges = self.allocator.into_iter().flat_map(Allocator::other_ranges);
         let ranges = ranges.map(|(peer, theirs)| {

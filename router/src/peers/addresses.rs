@@ -15,7 +15,8 @@ use crate::api::Failure;
 /// Membership changes are batched for this long per known peer. Without batching, the allocator
 /// would scan all peers a thousand times when a thousand peers start together.
 const DELAY_PER_PEER: Duration = Duration::from_micros(100);
-/// An inheritance takes a disk write on each router, which can take seconds on a busy host.
+/// How long the addresses of a departed router may take to pass to its heir before that is
+/// reported. Each router must first save the change, which can take seconds on a busy host.
 const INHERITANCE_TIME: Duration = Duration::from_secs(10);
 
 /// Why a cloned router allocates no addresses, and the cure.
@@ -118,7 +119,8 @@ impl Addresses {
         }
     }
 
-    /// Tells the allocator what a record of an earlier run of this router has granted.
+    /// Tells the allocator which addresses an earlier run of this router granted to peers,
+    /// according to that run's record. A lost or older state file lacks these grants.
     pub(crate) fn recall(&mut self, former: &RecordEntries, mesh: &Mesh, now: Instant) {
         let former = AllocatorEntries::read(former)
             .filter(|former| former.summary.cluster == mesh.cluster_id());
@@ -279,8 +281,8 @@ impl Addresses {
     }
 
     fn publish(&mut self, entries: AllocatorEntries, mesh: &mut Mesh, now: Instant) {
-        // The mesh learns the ID of an elected ring only now, so that no peer gets an ID whose ring
-        // a crash can lose.
+        // Ring bootstrap also chooses the cluster ID. The mesh gets it only once the ring is on
+        // disk, or a crash could leave peers with the ID of a cluster that has no ring.
         if let Some(cluster) = entries.summary.cluster {
             mesh.found_cluster_as(cluster, now);
         }
@@ -309,6 +311,7 @@ fn member(mesh: &Mesh, peer: PeerName, now: Instant) -> Option<Member> {
     Some(Member {
         is_admin: mesh.is_admin(record.name),
         nickname: record.nickname.clone(),
+        // The allocator keeps the earlier time if the peer was reachable already.
         reachable_since: mesh.reaches(peer).then_some(now),
         entries: AllocatorEntries::read(&record.entries)?,
     })

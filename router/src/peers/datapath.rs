@@ -136,8 +136,8 @@ impl Datapaths {
             .entry(name)
             .or_insert_with(|| Peer::new(name, &self.local));
         let before = std::mem::replace(&mut peer.profile, profile);
-        // The first record of a restarted router lacks the source address, from which its kernel
-        // keeps sending.
+        // The first record of a restarted peer lacks its VXLAN source address, but its kernel still
+        // sends from there. Keep the address, or our source filter would drop those packets.
         if peer.is_probed() && before.address == peer.profile.address {
             peer.profile.source = peer.profile.source.or(before.source);
         }
@@ -208,8 +208,9 @@ impl Datapaths {
         }
     }
 
-    /// Holds back the first probes to a peer until the kernel has this generation of the desired
-    /// state. Without the peer's FDB entry, they would be flooded to all other peers.
+    /// Holds back the first probes to a peer until the reconciler has applied the update with this
+    /// `generation` number (`reconcile/updates.rs`). Without the peer's FDB entry, they would be
+    /// flooded to all other peers.
     pub(crate) fn wait_for_kernel(&mut self, name: PeerName, generation: u64) {
         if self.schedule_first_probes(name, None) {
             self.awaiting_kernel.insert(name, generation);
@@ -228,8 +229,8 @@ impl Datapaths {
         }
     }
 
-    /// Schedules the probes that have never been sent: for `now`, or with `None` for the end of the
-    /// wait for the kernel. Returns whether there are any.
+    /// Schedules the probes that have never been sent: at `now`, or with `None` at the time when
+    /// the wait for the peer's FDB entry times out. Returns whether there are any.
     fn schedule_first_probes(&mut self, name: PeerName, now: Option<Instant>) -> bool {
         let Some(peer) = self.peers.get_mut(&name) else {
             return false;

@@ -4,6 +4,10 @@
 //! Each ends in a tombstone that names an heir. A router writes its own tombstone when it is reset.
 //! Any other needs a majority (see `removals`), or an admin that locks a member out or uses
 //! `--force`.
+//!
+//! The heir is the router that takes over the departed one's addresses. An *admin* has the cluster
+//! secret, and a *member* only its own authorized key. A removed router can come back, unless it is
+//! a member that an admin has *locked out*.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -153,8 +157,8 @@ impl Peers {
             messages: vec![self.removal_line(peer), how_to_lock_out],
         };
 
-        // The other routers accept a member's tombstone only from a majority, so `--force` cannot
-        // skip the vote there.
+        // The other routers accept a tombstone that a member writes only if they have lost the peer
+        // too. So on a member, `--force` skips the vote only for a peer without a record.
         if removal.force && (mesh.can_sign() || !is_known) {
             self.evict(peer, now);
             return Ok(removed);
@@ -168,8 +172,9 @@ impl Peers {
         }
     }
 
-    /// A running admin would be back within a second. A session can outlive its host, so the
-    /// refusal is final only once the peer has been heard during the call.
+    /// Refuses to remove a reachable admin, which has the secret and would rejoin within a second.
+    /// A session can outlive its host, so the call is retried (`NotYet`) until the peer has
+    /// answered or its session has closed.
     fn refuse_running_admin(&mut self, peer: PeerName, since: Instant, now: Instant) -> Failure {
         let network = &mut self.network;
         let text = format!(
@@ -184,8 +189,9 @@ impl Peers {
         Failure::NotYet(text)
     }
 
-    /// Returns the hosts that can be locked out even without a record: the suspended ones, and all
-    /// that have joined.
+    /// Returns the hosts that can be locked out even without a record: the suspended ones (no
+    /// longer admitted, but still owning addresses), and all that have joined with a member's
+    /// token.
     fn members(&self) -> Vec<(PeerName, String)> {
         let mesh = &self.network.mesh;
         let (of_admins, of_members): (Vec<_>, Vec<_>) = mesh
@@ -299,7 +305,8 @@ impl Peers {
         }
     }
 
-    /// Describes the removal of a peer. Its nickname is known only beforehand.
+    /// Describes the removal of a peer. Call it first, because the removal deletes the record with
+    /// the nickname.
     fn removal_line(&self, peer: PeerName) -> String {
         format!("removed {} ({peer})", self.network.nickname(peer))
     }
@@ -320,6 +327,7 @@ impl Peers {
     /// Explains why a vote has not removed a peer.
     fn no_majority(&self, name: &str, now: Instant) -> Failure {
         let electorate @ Electorate { size, reachable } = self.electorate();
+        // `Mesh::may_be_removed` enforces these 30 s.
         let (duration, alternative) = if self.network.mesh.can_sign() {
             ("", "use --force on one host only".to_owned())
         } else {

@@ -22,8 +22,8 @@ impl RecordEntry for Offer {
 pub struct Endpoint {
     /// The IP addresses of the endpoint.
     pub addresses: BTreeSet<IpAddr>,
-    /// How often this MAC address has moved between routers. The router that announces the highest
-    /// count owns it.
+    /// How often this MAC address has moved between routers. Among otherwise equal claims, the
+    /// highest count wins (`network/locations.rs`).
     pub moves: u32,
     /// True if the MAC address belongs to an attached container, false if the bridge learned it on
     /// a local port.
@@ -59,7 +59,8 @@ pub struct LinkQuality {
     pub round_trip: u16,
     /// Round-trip loss in per cent; 0 if it is too low to measure quickly.
     pub loss: u16,
-    /// Whether the link is full of Weft's own traffic. The other values are then from before.
+    /// Whether the link is full of Weft's own traffic. The other fields then leave out the delay
+    /// and loss that this traffic causes (`datapath/load.rs`).
     pub is_full: bool,
 }
 
@@ -167,8 +168,8 @@ impl HostProblems {
     /// The most bytes in a code.
     const CODE_LIMIT: usize = 40;
 
-    /// Returns the problems in a record. A code of a later version keeps its name, if that has the
-    /// form of a code.
+    /// Returns the problems in a record. A code that this version does not know is passed on if it
+    /// is well-formed. Any other text from the peer becomes `Code::Unknown`.
     pub(crate) fn of(record: &Record) -> Vec<PeerProblem> {
         let Self { errors, warnings } = record.entries.get(&()).readable().unwrap_or_default();
         let errors = errors.into_iter().map(|code| (code, Severity::Error));

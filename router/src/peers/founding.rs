@@ -56,11 +56,12 @@ impl Peers {
 }
 
 impl Network {
-    /// Says how a router gets what only the members of its cluster have.
+    /// Returns the advice for a router that lacks state, such as the ring or the policies, which it
+    /// can get only from another router of its cluster.
     ///
-    /// The last resort, such as `weft found`, is never a command, because no router can rule out a
-    /// member that it has not heard of. It is not even mentioned while a known peer or a dial
-    /// target is silent.
+    /// The last resort, such as `weft found`, appears only in the text and never among a remedy's
+    /// commands to run, because no router can rule out a member that it has not heard of. It is not
+    /// even mentioned while a known peer or a dial target is silent.
     pub(crate) fn joining_advice(&self, last_resort: &str) -> String {
         match joining::first_silent(&self.mesh) {
             Some(silent) => {

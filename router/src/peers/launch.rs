@@ -14,7 +14,8 @@ pub struct Launch {
     /// The targets whose peer has left the cluster. They are dialled, but their silence is no
     /// problem.
     pub vacant_targets: Vec<String>,
-    /// The addresses of a token, until a peer has answered.
+    /// The router addresses from the join token. They are dialled until there is a session with any
+    /// peer.
     pub hints: Vec<Target>,
     /// The addresses at which peers have answered.
     pub known_addresses: Vec<(PeerName, Target)>,

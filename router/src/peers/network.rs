@@ -68,7 +68,8 @@ pub(crate) struct ClusterChanges {
     pub(crate) keys: bool,
     /// The writes, conflicts and renewals that have changed the cluster entries.
     pub(crate) changed_entries: Vec<EntryChange>,
-    /// The leases of a run of this router that its state file does not know.
+    /// The leases that this router published in an earlier run, if its state file was lost or is
+    /// older than that run.
     pub(crate) former_leases: Option<LeaseList>,
     /// The entries of records of this router's earlier runs, which may be older or newer than its
     /// state file.
@@ -90,8 +91,8 @@ pub(crate) struct Network {
     pub(crate) mesh: Mesh,
     pub(crate) joining: Joining,
     pub(crate) forwarding: Forwarding,
-    /// The kinds with unreadable entries in the record of each peer. They are looked for when
-    /// problems are listed.
+    /// The kinds of entry that this version cannot decode in each peer's record. A cell is filled
+    /// when problems are listed, and reset when the record changes.
     pub(crate) unreadable_kinds: BTreeMap<PeerName, OnceCell<BTreeSet<u16>>>,
     locator: Locator,
     cluster_changes: ClusterChanges,
@@ -215,6 +216,7 @@ impl Network {
     /// Advances only the sleeve sessions, and returns the commands for the data plane. All other
     /// outputs and changes wait for the first reconcile pass.
     pub(crate) fn resume_sleeve(&mut self, now: Instant) -> Vec<Command> {
+        // `advance` takes the changes out, so put them back for that pass.
         self.cluster_changes = self.advance(now);
         let mut commands = Vec::new();
         for output in std::mem::take(&mut self.outputs) {
@@ -368,7 +370,8 @@ impl Network {
                 .wait_for_kernel(peer, updates.next_generation());
         }
         if !changed.is_empty() {
-            // The local containers may have cached the MAC address of the loser.
+            // After a duplicate IP address is settled, local containers may still have the losing
+            // container's MAC address in their ARP caches.
             for (address, mac) in self.locator.take_new_winners(&self.mesh) {
                 updates.announce_neighbour(address.into(), mac);
             }
@@ -382,6 +385,8 @@ impl Network {
         let entries = &self.mesh.record(peer)?.entries;
         let mut endpoints: BTreeMap<_, _> = self.macs(peer).map(|mac| (mac, Vec::new())).collect();
         for (mac, endpoint) in entries.readable::<Endpoint>() {
+            // A listed IP address gets a neighbour entry, from which the bridge answers ARP. That
+            // is safe only if it is pinned, that is, cannot move to another MAC address.
             if endpoint.is_pinned
                 && let Some(addresses) = endpoints.get_mut(&mac)
             {
@@ -430,7 +435,9 @@ impl Network {
         );
         self.unreadable_kinds.remove(&peer);
         self.forwarding.forget(peer, &mut self.mesh, now);
-        // A router that leaves by itself disconnects its containers.
+        // The containers of a removed host may still run, so IPAM reuses their addresses last. That
+        // is not needed for a suspended peer, which keeps its addresses, or for one that has left
+        // by itself and disconnected its containers.
         if !is_suspended && !self.mesh.has_left_by_itself(peer) {
             self.cluster_changes
                 .abandoned
@@ -448,8 +455,8 @@ impl Network {
 
     /// Lists the addresses in use on this host in our record.
     pub(crate) fn set_leases(&mut self, leases: LeaseList, now: Instant) {
-        // The kernel has no trace of an external lease, so only the peers can restore it if the
-        // state is lost.
+        // An external lease has no attachment, and so no trace in the kernel. Only the peers can
+        // restore it if the state is lost, so a new one is gossiped without delay.
         let listed = &self.mesh.own_record().entries;
         let mut external = leases
             .iter()
@@ -478,7 +485,7 @@ impl Network {
     }
 
     /// Handles the MAC addresses that the bridge has learned on local ports (true) or has
-    /// forgotten.
+    /// forgotten. With `is_complete`, all that are not listed are forgotten too.
     pub(crate) fn learned(
         &mut self,
         macs: &BTreeMap<MacAddr, bool>,

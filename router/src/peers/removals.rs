@@ -18,8 +18,8 @@ use super::entries::{RemovalVote, RemoveAfter};
 /// time, unless the call is retried.
 const VOTE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The routers that a majority is counted of: all that have not departed, including the one to be
-/// removed.
+/// The routers among which a removal needs a majority: all that have not departed, including the
+/// one to be removed.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Electorate {
     pub(crate) size: usize,
@@ -74,8 +74,8 @@ impl Removals {
     }
 
     /// Whether this router proposes the removal of a peer, and a majority has voted for it. Votes
-    /// on another incarnation do not count, because a tombstone for an outdated record would have
-    /// no effect.
+    /// on another incarnation (run) of the peer do not count, because a tombstone for an outdated
+    /// record would have no effect.
     pub(crate) fn has_majority(&self, peer: PeerName, mesh: &Mesh, electorate: Electorate) -> bool {
         let Some(ours) = self.votes.get(&peer).filter(|ours| ours.is_proposal) else {
             return false;
@@ -206,8 +206,9 @@ impl Removals {
 
 /// Whether this router has not reached a peer for `silence`.
 fn has_lost(mesh: &Mesh, peer: PeerName, silence: Duration, now: Instant) -> bool {
-    // A router that started after the peer was lost only allows its first dial to succeed.
-    // Otherwise a fleet that replaces its hosts quickly would never have a majority.
+    // A router that has never reached the peer cannot know how long it has been gone, and waits
+    // only long enough for a first dial. Otherwise a fleet that replaces its hosts quickly would
+    // never have a majority.
     let silence = if mesh.lost_since(peer).is_some() {
         silence
     } else {

@@ -76,7 +76,8 @@ impl Schema for Offer {
         }
     }
 
-    /// An unknown case rules out the plaintext datapaths, and leaves sleeve.
+    /// A `oneof` variant from a later version decodes as `None`. It is read as forbidding the
+    /// unencrypted datapaths, so that the peer stays reachable over sleeve.
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
         let fastpath = match wire.fastpath {
             Some(wire::Fastpath::Port(port)) => Fastpath::Port(Schema::from_wire(port)?),

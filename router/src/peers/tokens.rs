@@ -17,8 +17,8 @@ use super::Peers;
 use crate::api::Failure;
 use crate::config::format_keys;
 
-/// The most addresses of other sites in a token, in all and of one site. A terminal takes lines of
-/// 4,096 bytes.
+/// The most addresses of other sites in a token, in all and of one site. A token is pasted as one
+/// line, which a terminal limits to 4,096 bytes.
 const ADDRESS_LIMIT: usize = 40;
 const ADDRESSES_PER_SITE: usize = 3;
 
@@ -87,8 +87,8 @@ impl Peers {
             .collect()
     }
 
-    /// Returns the addresses at which a new host of another site finds a router there, the first of
-    /// each site first.
+    /// Returns the addresses at which a new host of another site finds a router there. The sites
+    /// take turns, so that each gets one address before any gets a second.
     fn addresses_in_other_sites(&self) -> Vec<(String, SocketAddr)> {
         let mesh = &self.network.mesh;
         let mut routers: Vec<_> = mesh
@@ -159,8 +159,9 @@ impl Peers {
         Ok(Response::Authorized(hosts.collect()))
     }
 
-    /// Gives the mesh the keys of a token. The first decides; a second is for peers that lack the
-    /// new secret. An admin that has the secret already passes none.
+    /// Gives the mesh the keys of a token. The first must be accepted. A token issued during a
+    /// rotation has a second, for peers that lack the new secret. An admin that has the secret
+    /// already passes none. `hints` are the token's addresses to dial.
     pub(crate) fn join(
         &mut self,
         keys: &[Sensitive],

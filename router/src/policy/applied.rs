@@ -32,7 +32,8 @@ pub(crate) struct AppliedPolicies {
     in_force: BTreeMap<String, (AppliedPolicy, Object)>,
     /// Why the current version of an entry cannot be read.
     unreadable: BTreeMap<String, String>,
-    /// Former policies without their rules, whose containers an unreadable entry could select.
+    /// Removed or changed policies, stripped of their allow rules. They keep their containers
+    /// isolated while an unreadable entry could select these.
     isolation: Vec<Object>,
     hash: PolicyHash,
     /// The containers on other hosts, as these policies see them.
@@ -48,7 +49,8 @@ impl AppliedPolicies {
     ) -> Self {
         let (fallbacks, isolation) = match isolation.map_or(Ok(Vec::new()), serde_json::from_str) {
             Ok(isolation) => (fallbacks, isolation),
-            // Without its fallback, an unreadable entry closes all that it could select.
+            // Fail closed: discard the fallbacks too, so that no container that an unreadable entry
+            // could select gets a permit.
             Err(_) => Default::default(),
         };
         let parsed = fallbacks.into_iter().filter_map(|(id, policy)| {
@@ -85,6 +87,7 @@ impl AppliedPolicies {
         let mut before = std::mem::take(&mut self.in_force);
         self.unreadable.clear();
         for entry in entries() {
+            // An undecodable ID becomes empty, for which `could_select` matches every namespace.
             let id = entry.id::<AppliedPolicy>().unwrap_or_default();
             let mut version = before.remove(&id);
             if let Err(error) = update_version(&mut version, &id, entry) {

@@ -23,8 +23,8 @@ const TEXT_LIMIT: usize = 200;
 /// The rate limit for gossiping denials. A router waits this long, times the number of routers,
 /// between updates, so that each router receives at most ten updates a second.
 const GOSSIP_INTERVAL: Duration = Duration::from_millis(100);
-/// The policy and direction of a connection that the policies allow by now, as when its client was
-/// not known yet.
+/// Shown as policy and direction if the current policies allow a connection that the kernel denied,
+/// for example because its client was not known at the time.
 const UNKNOWN: &str = "unknown";
 /// `IPPROTO_ICMP` and `IPPROTO_ICMPV6`.
 const ICMP: [u8; 2] = [1, 58];
@@ -130,7 +130,8 @@ fn explain(
         .find(|known| known.number() == protocol);
     let resolved = engine.resolved();
     let ends = [client, server].map(|end| resolved.own_address(end.ip()));
-    // A link-local address has the policies of its container, but no selector matches it.
+    // A link-local address is subject to its container's policies, but matches no selector in the
+    // rules of the other end. So it is replaced with the container's address for one end at a time.
     let owners = ends.map(|end| {
         let owner = workloads
             .here

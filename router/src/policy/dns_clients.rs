@@ -39,8 +39,8 @@ impl DnsClients {
 
         let client = |attachment: &Attachment| {
             let pod = attachment.pod_name();
-            // Until Docker describes a container, only a port on the gateway bridge shows that it
-            // is not internal.
+            // Until Docker describes a container, it counts as being on an `--internal` network,
+            // whose queries are not forwarded, unless it has a port on `docker_gwbridge`.
             let has_gateway = containers
                 .gateway_check(attachment, engine.other_interfaces())
                 .is_some();

@@ -1,4 +1,8 @@
 //! What policies need of Docker's gateway bridge and of its resolver.
+//!
+//! Both could bypass policies: `docker_gwbridge` gives a container a second interface for external
+//! traffic, and Docker may forward a container's DNS queries from the host. `members` are the
+//! containers that have a permit, by host veth.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -24,8 +28,8 @@ pub(super) fn gateway_permits(
         .collect()
 }
 
-/// Returns the ids of the Docker containers that may not query every resolver. Only Docker knows
-/// which ones it uses.
+/// Returns the ids of the Docker containers that may not query every resolver. Any restriction
+/// counts, because the router does not know to which resolvers Docker forwards.
 pub(super) fn restricted_dns(
     here: &[LocalContainer],
     policies: &Policies,
@@ -46,7 +50,8 @@ pub(super) fn restricted_dns(
         .collect()
 }
 
-/// Whether a container may query the host's loopback address, by rules that have no exceptions.
+/// Whether a container's egress policies allow DNS to any address. 127.0.0.1 stands in for all of
+/// them, provided that no `ipBlock` has an `except`.
 fn may_query_all(policies: &Policies, member: &Member, client: IpAddr) -> bool {
     let about = policies.about(&member.endpoints, Direction::Egress);
     let rules = about

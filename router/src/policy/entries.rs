@@ -11,8 +11,8 @@ use weft_schema::{Kind, record as wire};
 pub struct AppliedPolicy(pub String);
 
 impl AppliedPolicy {
-    /// The ID of no policy. Its tombstone tells the routers that have lost their policies that
-    /// there are none.
+    /// A reserved ID, which no policy can have because it lacks a slash. Its tombstone tells the
+    /// routers that have lost their policies that there are none.
     pub const NONE: &str = "none";
 
     /// Returns the ID of a policy's entry, `NAMESPACE/NAME`. An empty namespace is `default`.

@@ -101,6 +101,7 @@ impl Exemption {
             name: name.clone(),
             addresses: self.containers.clone(),
         });
+        // `Ports::at` limits a port to the servers in the group with this index.
         let at = Some(all.groups.len());
         all.groups.push(addresses);
 

@@ -25,7 +25,8 @@ pub(crate) struct HostPorts {
     /// The addresses on all interfaces, with their prefix lengths.
     pub(crate) addresses: BTreeSet<IpNet>,
     pub(crate) publishers: Vec<Publisher>,
-    /// Whether the host may publish further ports.
+    /// Whether `publishers` may be incomplete, because of `GOSSIP_LIMIT` or because Docker's ports
+    /// are not known yet.
     pub(crate) is_truncated: bool,
 }
 

@@ -7,7 +7,8 @@
 
 use weft_policy::{PodChanges, PodIndex};
 
-/// How many changes may follow a snapshot, besides one for each of its pods.
+/// How many changes may follow a snapshot, besides one for each of its pods. More means fewer
+/// snapshots in a small cluster, but a longer replay.
 const SPARE_CHANGES: usize = 1000;
 
 /// A record for the journal of pods.
@@ -22,7 +23,8 @@ pub struct JournalWrite {
 /// Decides what to write.
 #[derive(Debug, Default)]
 pub(super) struct Journal {
-    /// How many more changes may be appended.
+    /// How many more changes may be appended. It starts at zero, which makes the first write a
+    /// snapshot.
     room: usize,
     pub(super) writes: Vec<JournalWrite>,
 }

@@ -31,7 +31,8 @@ pub(super) struct Kubernetes {
     pub(super) policies: Option<Policies>,
     /// The router and the pods of each node.
     pub(super) nodes: Vec<Node>,
-    /// The revision of the last update in this run.
+    /// The revision of the last update in this run. An incremental update must name it in `since`;
+    /// one without `since` replaces everything.
     revision: Option<u64>,
     /// The pods of all nodes, and their addresses.
     pub(super) pods: PodIndex,
@@ -117,7 +118,8 @@ impl Kubernetes {
         }
     }
 
-    /// Reads the outdated leases. Returns whether a bridge address has changed.
+    /// Rereads the leases of the peers in `outdated`. Returns whether a host's bridge address has
+    /// changed, in which case the rules must be recomputed.
     pub(super) fn follow_leases(&mut self, network: &Network, settings: &Settings) -> bool {
         if self
             .policies

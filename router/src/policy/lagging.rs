@@ -1,5 +1,8 @@
 //! Finds the hosts whose kernels do not enforce this router's applied policies, by the hashes in
 //! their records, and those that may have missed policies of Kubernetes.
+//!
+//! *Applied* policies are those of `weft policy apply`. The hash does not cover those of
+//! Kubernetes, for which a host lags while it reports `Code::KubernetesStale`.
 
 use std::net::IpAddr;
 

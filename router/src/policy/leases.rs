@@ -11,8 +11,10 @@ use crate::config::Settings;
 use crate::containers::entries::{Container, Naming};
 use crate::peers::network::Network;
 
-/// Returns the leases that a router has won. IPv6 addresses are derived from those, because the
-/// record could list any. Of this router's own leases, only the bridge addresses count.
+/// Returns a router's leases, except those whose address the arbiter has given to another router.
+/// IPv6 addresses are derived from the leased IPv4 ones, because nothing verifies those in a
+/// record. Of this router's own leases, only the bridge addresses count: local pods get theirs from
+/// the attachments.
 pub(super) fn read(peer: PeerName, network: &Network, settings: &Settings) -> Option<Leases> {
     let entries = network.mesh.record_entries(peer)?;
     let is_local = peer == settings.me;

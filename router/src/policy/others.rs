@@ -1,5 +1,8 @@
 //! Extends policies to the containers' non-Weft interfaces, and reports the interfaces where that
 //! is not possible.
+//!
+//! `members` are the local containers that have a permit, by their host veth on the Weft bridge. A
+//! container is *isolated* if a policy selects it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -61,8 +61,8 @@ impl Wait {
         }
     }
 
-    /// Says what ends the wait. Only the owner of a container knows its names, and a guess could
-    /// open it.
+    /// Says what ends the wait. It suggests no names for `weft attach`, because wrong ones could
+    /// put the container under more permissive policies.
     pub(crate) fn advice(self, network: &Network) -> String {
         let host = network.host();
         match (self, &host.installation) {
@@ -207,8 +207,8 @@ impl Admission<'_> {
         if lacks_all || lacks_pod || self.kubernetes.has_only_unreadable() {
             return Err(Wait::Kubernetes);
         }
-        // Applied policies do not select pods. A running container that the kernel never restricted
-        // stays as it is.
+        // The policies of `weft policy apply` do not select pods, so pods need not wait for them.
+        // Nor are running containers cut off on a host that has never seen a policy.
         if let Some(wait) = self.missing_applied
             && self.had_policy
             && !is_pod

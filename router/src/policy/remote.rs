@@ -1,5 +1,8 @@
 //! The identities and addresses of the containers on other hosts, for the policies of
 //! `weft policy apply`.
+//!
+//! Containers that no policy can tell apart share an identity (`fastpath/policy/src/identity.rs`),
+//! so another replica only adds an address, and the policies need not be resolved again.
 
 use weft_api::split_name;
 use weft_policy::{AddressMap, Attributes, Identities, Object, Owner, namespace_of};
@@ -16,7 +19,8 @@ pub(super) struct RemoteContainers {
 }
 
 impl RemoteContainers {
-    /// Sets the policies. This reads all containers if the policies name other labels than before.
+    /// Sets the policies. Identities depend on the strings that the policies mention. If those
+    /// change, all identities are discarded and rebuilt from `names`.
     pub(super) fn set_policies(&mut self, policies: &[Object], names: &NameIndex) {
         if policies.is_empty() {
             *self = Self::default();

@@ -1,5 +1,8 @@
 //! The resolved policies, and the queries on them: `weft policy show`, `weft policy test` and the
 //! warnings of `weft doctor`.
+//!
+//! *Resolved* means that selectors have been replaced with the endpoints that they match. A
+//! container is *closed*, with all its traffic dropped, until it has a permit (`permits.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -47,7 +50,8 @@ pub(crate) struct Outcome {
     pub(crate) connection: Connection,
     /// Why it is dropped; `None` if it is allowed.
     pub(crate) denial: Option<String>,
-    /// The addresses on whose hosts that depends.
+    /// The addresses whose hosts enforce this verdict. It holds only if they have the current
+    /// policies.
     pub(crate) deciding: Vec<IpAddr>,
 }
 
@@ -91,8 +95,9 @@ impl Resolved {
         }
     }
 
-    /// Whether the owner of an address decides about rules, and not only about the elements of
-    /// sets. The rules for IPv6 come with the first such address.
+    /// Whether a change to this address needs new rules, and not only other set elements. That
+    /// holds for a local container's address, and for the first IPv6 address, before which there
+    /// are no IPv6 rules.
     pub(super) fn has_rules_for(&self, address: IpAddr) -> bool {
         self.local.contains(&address) || (address.is_ipv6() && !self.policies.has_ipv6())
     }

@@ -138,7 +138,8 @@ pub struct Changed {
     /// Whether all FDB and neighbour entries must be compared with the kernel. The cost grows with
     /// the cluster.
     pub entries: bool,
-    /// Whether the ARP entries that the host has resolved by itself are due for removal.
+    /// Whether to flush the host's dynamic ARP entries for all remote endpoints whose IP addresses
+    /// can move unannounced (`DesiredKernel::unpinned_macs`).
     pub resolved: bool,
     /// Whether VIPs, or the routes to their owners or to the announcers of subnets, may differ.
     pub vips: bool,
@@ -219,7 +220,8 @@ impl DesiredKernel {
         let before = std::mem::replace(&mut self.local, host);
         let after = &self.local;
         if before.links.neighbours != after.links.neighbours {
-            // An entry from the previous run must not outlive its container.
+            // Entries in `inherited` are kept in the kernel. Take those of local containers out, or
+            // they would outlive their containers.
             self.inherited
                 .neighbours
                 .retain(|address, _| !before.links.neighbours.contains_key(address));
@@ -371,7 +373,8 @@ impl DesiredKernel {
             changes.writes.extend(writes);
             changes.removals.extend(removals);
         }
-        // A peer that has not changed may need the same flood entry.
+        // Peers with the same underlay address share a flood entry, so an unchanged one may still
+        // need it.
         changes
             .removals
             .retain(|entry| !self.remotes.entries().contains(entry));
@@ -437,7 +440,8 @@ impl DesiredKernel {
             local: self.listen,
             ..Vxlan::new(self.ports.vxlan, vni, MacAddr::vxlan_of(self.me.as_u64()))
         });
-        // Only a peer with an IPv6 address can need another interface.
+        // The peers matter here only in that one with an IPv6 address may need the second VXLAN
+        // device.
         let over_ipv6 = self
             .remotes
             .peers()

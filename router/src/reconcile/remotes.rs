@@ -46,7 +46,8 @@ impl Remotes {
             }
         }
         self.entries.apply(&Fdb::changes_for(&changed, self.own));
-        // A host that comes back under a new name shares its flood entry with its former self.
+        // A flood entry, which copies broadcasts to a VTEP, is shared by peers with the same
+        // address, as when a host returns under a new name. So a removal rebuilds the set.
         let has_removed_flood = changed.values().any(|(before, after)| {
             let old = before.as_ref().and_then(flood);
             old.is_some() && old != after.as_ref().and_then(flood)

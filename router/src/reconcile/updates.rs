@@ -7,7 +7,8 @@
 //!                                        └────────── KernelStatus ◄────────┘
 //! ```
 //!
-//! A call whose reply must wait for the kernel is stored with the generation that it needs.
+//! A generation is the sequence number of an update. A call whose reply must wait for the kernel is
+//! stored with the generation that it needs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -214,7 +215,8 @@ impl UpdateTracker {
         self.change_host();
     }
 
-    /// Delays the replies to pending policy changes until the next kernel update has been applied.
+    /// Delays the replies to pending policy changes until the next kernel update, which has the
+    /// rules for newly discovered non-Weft interfaces, has been applied.
     pub(crate) fn postpone_policies(&mut self) {
         for (generation, _, pending) in &mut self.waiting {
             if matches!(pending, Pending::Policies(_)) {
@@ -232,7 +234,8 @@ impl UpdateTracker {
     /// Finishes and returns the next update; `None` if nothing has changed.
     pub(crate) fn finish_next(&mut self, host: Option<DesiredHost>) -> Option<KernelUpdate> {
         if host.is_some() {
-            // The reconciler must compare the new host with the last one, not with a part of it.
+            // `host` includes both. The reconciler would merge these first, and then miss their
+            // changes when it compares `host` with the previous one.
             self.next.enforcement = None;
             self.next.vips = None;
         } else if self.next.enforcement.is_none()

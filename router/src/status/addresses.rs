@@ -1,4 +1,7 @@
 //! The problems of IPAM: why a router has no ring, and which addresses it cannot use.
+//!
+//! The *ring* says which router owns each part of the range. The part of a departed router passes
+//! to an *heir*, which can use it once all other routers have acknowledged that.
 
 use std::collections::BTreeSet;
 
@@ -99,7 +102,8 @@ impl Overview<'_> {
     }
 
     /// Returns the code and the advice for a router without a ring. Going on without the missing
-    /// peers founds a second cluster, so that is never a command.
+    /// peers founds a second cluster, so it appears only in the text, and never among a remedy's
+    /// commands to run.
     fn waiting_remedy(&self, obstacle: &Obstacle) -> (Code, String) {
         let (code, advice) = match obstacle {
             Obstacle::NoRing | Obstacle::PeerHasNoRing(_) => {
@@ -167,7 +171,8 @@ impl Overview<'_> {
         problems
     }
 
-    /// Reports owners without a record, which no problem about peers names, and gaps in the ring.
+    /// Reports gaps in the ring, and owners without a record. The problems about unreachable peers
+    /// miss those, because they are built from records.
     fn unowned(&self, allocator: &Allocator) -> Option<Problem> {
         let range = self.settings.range?;
         let host = &self.settings.host;

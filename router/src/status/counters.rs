@@ -40,7 +40,7 @@ pub(crate) struct Observations {
     /// them.
     pub(crate) service_ranges: Option<Vec<ipnet::IpNet>>,
     /// When `weft-kube` last sent an update of the policies, or else the start; `None` unless the
-    /// router is managed.
+    /// router was started to wait for `weft-kube`.
     pub(crate) kube_updated: Option<Instant>,
     /// The Kubernetes annotations that `weft-kube` cannot parse.
     pub(crate) annotation_problems: Vec<weft_api::Problem>,
@@ -131,8 +131,8 @@ pub(crate) fn crashes(count: u64) -> Counter {
     counter("router_crashes", help, &[], count)
 }
 
-/// Returns an example of each counter that is exported only after its first event, for the
-/// reference.
+/// Returns an example of each counter that is exported only after its first event, so that
+/// `daemon/catalogue.rs` can list all metrics.
 pub(crate) fn on_demand() -> [Counter; 4] {
     [
         crashes(0),

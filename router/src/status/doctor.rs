@@ -77,8 +77,8 @@ impl Overview<'_> {
         problems
     }
 
-    /// Adds the checks of this host alone. They run every second, so their work must not grow with
-    /// the cluster. `is_full` says that a new container would get no address.
+    /// Adds the checks of this host alone. `reporter.rs` runs them every second, so their work must
+    /// not grow with the cluster. `is_full` says that a new container would get no address.
     pub(super) fn add_host_findings(&self, findings: &mut Vec<Finding>, is_full: bool) {
         let host = &self.settings.host;
         let containers = self.containers;

@@ -139,8 +139,8 @@ fn of_sleeve(reason: SleeveReason) -> DropReason {
     }
 }
 
-/// Returns the problem code of a drop reason, and what stops such drops on `host`; `None` if no
-/// setting lifts the rule.
+/// Returns the problem code of a drop reason, and the advice that stops such drops on `host`;
+/// `None` if the user cannot configure the rule behind them.
 #[expect(clippy::wildcard_enum_match_arm, reason = "most rules have no setting")]
 fn remedy(reason: DropReason, host: &Host) -> Option<(Code, String)> {
     let limit = |text: String| (Code::LimitExceeded, text);

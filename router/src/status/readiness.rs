@@ -65,8 +65,9 @@ impl Overview<'_> {
         if let Some(wait) = self.policies.missing_applied(applicant.namespace) {
             blockers.push(Blocker::Policies(wait));
         }
-        // The policies may have changed while this router was stopped, and inherited rules admit no
-        // new container.
+        // The policies may have changed while this router was stopped, and the previous run's
+        // rules, which the kernel keeps until gossip has caught up, have no permit for a new
+        // container.
         if self.network.is_catching_up() || self.policies.may_inherit() {
             blockers.push(Blocker::Sync);
         }

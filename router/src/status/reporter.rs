@@ -17,14 +17,14 @@ use crate::entries;
 use crate::peers::entries::HostProblems;
 use crate::peers::network::doctor;
 
-/// The shortest time between two checks. A router that has no other event wakes up after twice as
-/// long.
+/// The shortest time between two checks. Checks normally run when another event wakes the router;
+/// an idle one sets a timer for twice this time.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The shortest time between two costly checks, whose work grows with the cluster.
 const COSTLY_INTERVAL: Duration = Duration::from_secs(4);
 /// How long the costly checks go on after a change. A new target fails only after some dials.
 const SETTLING_TIME: Duration = Duration::from_secs(40);
-/// How long a router is expected to have the problems of a newcomer.
+/// How long after its start a router counts as joining, if it is not yet ready or authorized.
 const JOINING_TIME: Duration = Duration::from_secs(10);
 
 type Codes = BTreeSet<(Code, Severity)>;
@@ -38,7 +38,8 @@ pub(crate) struct Reporter {
     costly: Codes,
     has_started: bool,
     start: Instant,
-    /// Whether the record has the problems of a newcomer, whose end the peers should see at once.
+    /// Whether the router is joining. `INTERVAL` is then ignored, so that the peers see at once
+    /// when it is ready.
     is_joining: bool,
 }
 
@@ -81,7 +82,8 @@ impl Reporter {
         let findings = overview.reported_findings();
         let mut all = codes(findings.iter().filter_map(Finding::problem));
         all.extend(&self.costly);
-        // This one says only that no peer is reachable.
+        // Here `PoliciesStale` means only that no peer is reachable, which would be outdated by the
+        // time that a peer reads it.
         all.retain(|(code, _)| *code != Code::PoliciesStale);
 
         self.is_joining = now < self.start + JOINING_TIME

@@ -19,7 +19,8 @@ use path::Tracer;
 const PAIR_LIMIT: usize = 1024;
 
 /// Says whether a connection is allowed. If a name or a VIP has several containers, it must be
-/// allowed for all of them. Also returns the addresses on whose hosts the verdict depends.
+/// allowed for all of them. Also returns the addresses whose hosts enforce the verdict, so that the
+/// caller can check that they have the current policies.
 pub(crate) fn evaluate(
     overview: &Overview<'_>,
     from: &str,
@@ -114,7 +115,7 @@ fn pairs(overview: &Overview<'_>, from: &str, to: &str) -> Result<Vec<(IpAddr, I
         }
     }
     if pairs.len() > 1 {
-        // Between replicas, only the others are meant.
+        // If both names cover the same replicas, skip each one's connection to itself.
         pairs.retain(|(client, server)| client != server);
     }
     Ok(pairs)

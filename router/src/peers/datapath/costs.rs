@@ -6,7 +6,8 @@
 //! its hysteresis is that of the published costs (`links.rs`).
 //!
 //! Capacity comes before cost: the search leaves out the hops that are much slower than the widest
-//! path.
+//! path, which is the one with the highest bottleneck rate. Rates are configured (`uplink-rate`,
+//! `downlink-rate`), not measured.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
@@ -16,7 +17,8 @@ use weft_sleeve::path::MAX_RELAYS;
 
 use crate::peers::entries::LinkQuality;
 
-/// One per cent of loss costs as much as this many milliseconds of RTT.
+/// One per cent of loss costs as much as this many milliseconds of RTT. A higher value accepts
+/// longer detours around a lossy link.
 const COST_OF_LOSS: u32 = 40;
 /// A path ties with the cheapest if it costs at most a quarter more, plus this many milliseconds.
 const TIE_MARGIN: u32 = 20;
@@ -25,7 +27,8 @@ const TIE_MARGIN: u32 = 20;
 const MUCH_FASTER: u64 = 4;
 /// The rate of a hop that no configured rate limits.
 pub(super) const UNLIMITED: u64 = u64::MAX;
-/// A path of such hops is never slow itself, and displaces others as if it had this many bit/s.
+/// The rate, in bit/s, that an `UNLIMITED` path is assumed to have when other paths are compared
+/// with it. The unlimited path itself is never left out as too slow.
 const ASSUMED_RATE: u64 = 100_000_000;
 
 /// One direction between two routers.
@@ -89,7 +92,8 @@ impl Graph<'_> {
             .min()?;
         let tie = cheapest + cheapest / 4 + TIE_MARGIN;
 
-        // A path with the fewest relays visits none twice.
+        // Take the fewest relays with which a path ties. That also rules out loops, because the
+        // same path without the loop would tie with fewer.
         let fewest = rest
             .iter()
             .position(|known| lowest(&self.first, known).is_some_and(|cost| cost <= tie))?;

@@ -25,14 +25,15 @@ use crate::peers::entries::{LinkQuality, LinkRates, RelayedPeer};
 /// sampling noise.
 const LOSSY: u16 = 10;
 /// The smallest change in link quality that is published, in percentage points of loss or
-/// milliseconds of RTT.
+/// milliseconds of RTT. A change must also reach a quarter of the lower value.
 const STEP: u16 = 5;
 /// How long an improvement in link quality must last before it is published.
 const IMPROVEMENT_DELAY: Duration = Duration::from_secs(30);
 /// For this long after a link's first measurement, a lower RTT is published without
 /// `IMPROVEMENT_DELAY`.
 const NEW_FOR: Duration = Duration::from_secs(20);
-/// The cost of a link that has a session but no measurement yet, in milliseconds.
+/// The cost of a link that has a session but no measurement yet, in milliseconds. It is high, so
+/// that healthy measured links are preferred.
 const UNMEASURED: u32 = 1000;
 /// A link is reported as slow if it costs more than 1.5 times the best between the same sites, plus
 /// this many milliseconds.
@@ -117,8 +118,9 @@ impl SiteLinks {
         let Topology { sites, links, .. } = &self.topology;
         let sites_of = move |[one, two]: &[PeerName; 2]| ends(sites.get(one), sites.get(two));
         let mut best = BTreeMap::new();
-        // The other links of a site may wait in the queue of a full one, whose cost does not show
-        // it.
+        // A link that Weft's own traffic has filled still publishes its idle RTT. Other links
+        // between the same sites may share its queue and would look slow beside it, so they are
+        // reported only for loss.
         let full = links.iter().filter(|(_, quality)| quality.is_full);
         let loaded: BTreeSet<_> = full.map(|(gateways, _)| sites_of(gateways)).collect();
         for (gateways, quality) in links {
@@ -173,6 +175,7 @@ impl SiteLinks {
             .collect()
     }
 
+    /// Returns this router's own inter-site link to a peer; `None` until one end has measured it.
     fn direct(&self, mesh: &Mesh, to: PeerName) -> Option<Hop> {
         let is_measured = self.topology.links.contains_key(&ends(mesh.name(), to));
         is_measured.then(|| self.topology.link(mesh.name(), to))
@@ -283,6 +286,7 @@ struct Topology {
     links: BTreeMap<[PeerName; 2], LinkQuality>,
     /// The gateways that have a configured rate.
     rates: BTreeMap<PeerName, LinkRates>,
+    /// The outgoing hops of each router in `sites`.
     between: BTreeMap<PeerName, Hops>,
 }
 

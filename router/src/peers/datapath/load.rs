@@ -30,7 +30,8 @@ const FULL_FOR: Duration = Duration::from_secs(15);
 /// The bytes sent and received in a window.
 type Load = [u64; 2];
 
-/// What the load can explain about a sample.
+/// Which degradation in a sample is put down to Weft's own traffic, and so must not raise the
+/// link's cost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Explained {
     Nothing,
@@ -43,7 +44,8 @@ pub(super) enum Explained {
 pub(super) struct LinkLoad {
     /// The samples of two windows, oldest first.
     samples: VecDeque<(Instant, LinkSample)>,
-    /// While the link is full: when it last had a queue, and the highest load since its first.
+    /// While the link is full: when it last had a queue, and the highest load with which it has had
+    /// one.
     full: Option<(Instant, Load)>,
 }
 
@@ -66,6 +68,8 @@ impl LinkLoad {
             .full
             .filter(|(queued_at, _)| now < *queued_at + FULL_FOR);
         let peak = self.full.map(|(_, peak)| peak).unwrap_or_default();
+        // In the terms of the table above, a load that is not heavy is "light, or far below what
+        // filled the link", and one that has not surged is "steady".
         let is_heavy = exceeds(load, peak.map(|bytes| bytes / 4));
         let has_surged = exceeds(load, before.map(|bytes| bytes + bytes / 2));
         let Some(previous) = previous.filter(|_| is_heavy) else {
@@ -94,7 +98,7 @@ impl LinkLoad {
     /// Stores a sample, and returns the load of the last two windows.
     fn add(&mut self, sample: LinkSample, now: Instant) -> [Load; 2] {
         self.samples.push_back((now, sample));
-        // The traffic counts are totals, so one sample from before both windows stays as the base.
+        // The byte counts are cumulative, so keep one sample from before both windows to subtract.
         while self
             .samples
             .get(1)

@@ -22,8 +22,9 @@ const RELAY_DELAY: Duration = Duration::from_millis(300);
 /// bounds, the interval is a quarter of the time since a path last worked.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 const LONGEST_SEARCH_INTERVAL: Duration = Duration::from_secs(10);
-/// The least interval between two searches for one peer, for each peer that does not answer.
-/// When a rack fails, this limits a router to ten repeated searches a second.
+/// The search interval is at least this times the number of peers that do not answer, up to
+/// `LONGEST_SEARCH_INTERVAL`. When a rack fails, a router thus repeats about ten searches a second
+/// in all.
 const INTERVAL_PER_SILENT_PEER: Duration = Duration::from_millis(100);
 /// The interval between relay searches for a peer that has a working relayed path but no direct
 /// path. The search is repeated because the set of gateways changes.
@@ -79,7 +80,8 @@ pub(super) struct Paths {
     since: Instant,
     /// When the last relay search ran.
     searched: Option<Instant>,
-    /// The number of peers that answered on no path then.
+    /// How many peers with a direct path answered on no path at the last search.
+    /// `Datapaths::find_relays` sets it.
     pub(super) silent_peers: u32,
     /// Relays that were tried without success.
     silent_relays: BTreeSet<PeerName>,
@@ -256,7 +258,8 @@ impl Paths {
         }
     }
 
-    /// Whether heartbeats are answered on any path.
+    /// Whether heartbeats are answered on any path. A suspect path does not count here, although it
+    /// still `works`, so the relay search starts before it fails.
     pub(super) fn answers(&self) -> bool {
         self.candidates
             .iter()

@@ -204,6 +204,8 @@ impl Peer {
         let used = self.choice.datapath == Some(Datapath::Native);
         let nic = self.allowed.native.as_ref().ok();
         Some(Remote {
+            // A peer that is reached only through gateways has no address, and one without fastpath
+            // has no port. Neither is sent VXLAN, so zeros stand in.
             address: self.profile.address.unwrap_or(Ipv4Addr::UNSPECIFIED.into()),
             source: self.profile.source,
             port: self.allowed.fastpath.clone().unwrap_or_default(),
@@ -274,8 +276,9 @@ impl Peer {
     }
 
     /// Whether the direct path may just be slow under load, in which case relaying would only add
-    /// load. Allows `extra_timeout` twice: once for the handshake reply and once for the first
-    /// heartbeat reply.
+    /// load. `extra_timeout` is the time by which the mesh extends its timeouts under load, usually
+    /// zero. It is allowed twice: once for the handshake reply and once for the first heartbeat
+    /// reply.
     #[must_use]
     pub fn may_be_late(&self, extra_timeout: Duration, now: Instant) -> bool {
         self.paths.as_ref().is_some_and(|paths| {

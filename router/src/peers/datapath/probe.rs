@@ -24,7 +24,8 @@ const INTERVAL_PER_PEER: Duration = Duration::from_millis(8);
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(100);
 /// The longest reply timeout.
 const LONGEST_TIMEOUT: Duration = Duration::from_secs(1);
-/// After this many unanswered probes in a row, the path counts as broken.
+/// After this many unanswered probes in a row, the path counts as broken. Fewer would fail over
+/// sooner, but also on random loss.
 const MISSES: u8 = 3;
 /// A probe of a working path may be sent up to this long before it is due, so that many probes
 /// share one wakeup.
@@ -87,7 +88,8 @@ pub(super) struct Probe {
     size: Size,
     /// When the outstanding probe times out; `None` if no probe is outstanding.
     lost_at: Option<Instant>,
-    /// When the oldest unanswered probe was sent.
+    /// When the oldest unanswered probe was sent. The RTT is measured from then, because a reply
+    /// may be a late one to that probe.
     unanswered_since: Option<Instant>,
     misses: u8,
     /// When the next probe is due.
@@ -121,7 +123,8 @@ impl Probe {
         self.state == State::Untried && self.unanswered_since.is_none()
     }
 
-    /// Schedules the first probe for `now`, or with `None` for the end of [`ENTRY_TIMEOUT`].
+    /// Schedules the first probe for `now`. `None` means that the peer's FDB entry is not written
+    /// yet, and postpones the probe until [`ENTRY_TIMEOUT`] has passed.
     pub(super) fn schedule_first(&mut self, now: Option<Instant>) {
         self.next = now.unwrap_or(self.since + ENTRY_TIMEOUT);
     }

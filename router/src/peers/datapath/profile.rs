@@ -28,7 +28,8 @@ pub struct Profile {
     pub source: Option<IpAddr>,
     /// The destination of sleeve datagrams; `None` if there is no direct path.
     pub sleeve: Option<SocketAddr>,
-    /// The other addresses of a peer of this site, while a session has chosen `address`.
+    /// The addresses of a peer of this site that its gossip session does not use. Sleeve does not
+    /// roam to them. Empty without a session.
     pub unused: Vec<IpAddr>,
     /// Whether the peer is in another site.
     pub other_site: bool,
@@ -78,7 +79,8 @@ impl Profiles {
         }
     }
 
-    /// Builds the profile of a peer; `None` for a peer of this site that has no address.
+    /// Builds the profile of a peer; `None` for a peer of this site that has no address. `before`
+    /// is the peer's previous profile.
     pub(crate) fn of(
         &self,
         record: &Record,
@@ -105,7 +107,8 @@ impl Profiles {
                     .or(advertised.first().copied())?,
             )
         } else if record.gateway.is_some() && self.gateway {
-            // The addresses in its record may belong to other hosts in this site.
+            // Only a session's address will do: the private addresses in a remote gateway's record
+            // may belong to unrelated hosts in our site.
             in_session.or(before)
         } else {
             None

@@ -3,8 +3,8 @@
 //! nested bridge).
 //!
 //! When a device moves to this host, its MAC address is announced with a higher move counter than
-//! at its old host (RFC 7432, section 15). The counter never decides who has an IP address: that is
-//! for the arbiter.
+//! at its old host (RFC 7432, section 15). The counter never decides who has an IP address:
+//! `weft_ipam::arbiter` does, by the age of the leases.
 
 use std::collections::{BTreeMap, BTreeSet};
 

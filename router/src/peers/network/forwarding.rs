@@ -31,7 +31,8 @@ pub(crate) struct Forwarding {
     /// Where frames may be unencrypted although the cluster has a secret.
     trusted: Plaintext,
     pub(super) site_links: SiteLinks,
-    /// The last queue that this gateway built in the network, and when.
+    /// The last report that this gateway's own traffic raised the RTT to other sites, and its time.
+    /// It serves only to suggest `uplink-rate`.
     pub(crate) congestion: Option<(Congestion, Instant)>,
     pub(crate) handshakes: Handshakes,
     outputs: VecDeque<Output>,
@@ -142,7 +143,8 @@ impl Forwarding {
         mesh.set(&peer, differs.then_some(&VxlanSource(source)), now);
         let was_dialled = self.profiles.take_dialled(peer);
         if was_dialled && differs {
-            // The dialled address may be a VIP that moves to another host.
+            // The address that the peer dialled may be a VIP that moves to another host, so
+            // advertise the route's source address too.
             mesh.advertise(source, now);
         }
         let has_changed = self.profiles.note_route(peer, source);
@@ -152,6 +154,7 @@ impl Forwarding {
         has_changed
     }
 
+    /// Makes sleeve send from the gossip session's source, to pass the same NATs and firewalls.
     fn pin_sleeve_source(&mut self, peer: PeerName) {
         let source = self.profiles.sleeve_source(peer);
         self.outputs
@@ -226,8 +229,8 @@ impl Forwarding {
         if self.site_links.publish(peer, sample, mesh, now) {
             self.refresh_links(mesh, now);
         }
-        // A link that works has no periodic search, and the relays of a shortcut may have become
-        // usable.
+        // No timer searches for relays while the direct link works. So each sample rechecks for a
+        // shortcut: a relayed path that is clearly better than the link.
         let is_relayed = self
             .datapaths
             .paths(peer)
@@ -309,7 +312,8 @@ impl Forwarding {
         self.report_frames(peer, mesh, now);
     }
 
-    /// Tells the mesh whether frames pass on the path of the session with a peer.
+    /// Tells the mesh whether frames reach a peer directly. If they do not, it tries to move the
+    /// gossip session to another address of the peer.
     pub(super) fn report_frames(&self, peer: PeerName, mesh: &mut Mesh, now: Instant) {
         let are_lost = |known: &Peer| known.is_relayed() || known.choice().datapath.is_none();
         mesh.report_frames(peer, !self.datapaths.peer(peer).is_some_and(are_lost), now);

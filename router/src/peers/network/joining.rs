@@ -1,4 +1,7 @@
 //! Tracks the launch targets that have not answered. Ring bootstrap waits for them.
+//!
+//! Ring bootstrap is the first division of the address range, which founds a cluster. A silent
+//! target may belong to a cluster that exists already, and two clusters cannot be merged.
 
 use std::collections::BTreeSet;
 

@@ -58,9 +58,11 @@ pub(super) fn claims(
 /// The MAC address claims of all routers, including this one.
 #[derive(Debug, Default)]
 pub(super) struct Locations {
+    /// Every claim. The sort order puts the owner last among those on one address.
     all: BTreeSet<(MacAddr, Claim, PeerName)>,
     of_peer: BTreeMap<PeerName, Claims>,
-    /// The addresses that have several claims. Every other one needs no lookup in `all`.
+    /// The addresses that have several claims. For any other, `behind` can skip the lookup of the
+    /// owner.
     contested: BTreeSet<MacAddr>,
 }
 

@@ -106,7 +106,7 @@ impl Locator {
     }
 
     /// Handles the MAC addresses that the bridge has learned on local ports (true) or has
-    /// forgotten.
+    /// forgotten. With `is_complete`, all that are not listed are forgotten too.
     pub(super) fn learn(
         &mut self,
         macs: &BTreeMap<MacAddr, bool>,
@@ -136,8 +136,8 @@ impl Locator {
         std::mem::take(&mut self.changed)
     }
 
-    /// Returns the duplicate addresses whose loser has yielded since the last call, each with the
-    /// winner's MAC address.
+    /// Returns the duplicate addresses whose losing host has stopped using them (has *yielded*)
+    /// since the last call, each with the winner's MAC address.
     pub(super) fn take_new_winners(&mut self, mesh: &Mesh) -> Vec<(Ipv4Addr, MacAddr)> {
         let winner = |address: Ipv4Addr| {
             self.arbiter

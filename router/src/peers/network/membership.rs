@@ -1,4 +1,8 @@
 //! The problems with tokens, admins and suspended peers.
+//!
+//! An *admin* has the cluster secret. A *member* has only its own key, which an admin has
+//! authorized. A *suspended* peer is no longer admitted: it gets no frames, but keeps its
+//! addresses.
 
 use std::time::{Duration, Instant};
 
@@ -90,7 +94,8 @@ impl Network {
         let host = &self.settings.nickname;
         match self.mesh.admission(self.mesh.own_record(), now) {
             Ok(Admission::Admin | Admission::Authorized) => None,
-            // No admin can have seen a host that has not reached any peer.
+            // The token's addresses (hints) are kept until a first peer answers. Before that, no
+            // admin can have seen this host.
             Ok(Admission::Pending(_)) if !self.mesh.hints().is_empty() => None,
             Ok(Admission::Pending(terms)) => {
                 let unix_time = self.mesh.unix_time(now).as_secs();

@@ -47,8 +47,8 @@ impl Network {
         }
     }
 
-    /// Returns the code and the remedy for an error that waiting does not end. Clones and splits
-    /// have their own problems.
+    /// Returns the code and the remedy for an error that waiting does not end. A cloned identity
+    /// and another cluster give `None`, because `clone_problem` and `split_problem` report them.
     pub(super) fn refusal_advice(&self, error: &ConnectionError) -> Option<(Code, String)> {
         let host = &self.settings.host;
         Some(match error {
@@ -173,7 +173,8 @@ impl Network {
         )
     }
 
-    /// Returns the remedy that erases this router's state under a condition, and starts it again.
+    /// Returns the remedy that erases this router's state and restarts it. `condition` is the "if"
+    /// clause that opens its text.
     fn start_afresh(&self, condition: &str) -> Remedy {
         let host = &self.settings.host;
         let text =

@@ -1,5 +1,8 @@
 //! Passes new cluster secrets to gossip, sleeve and the datapath selector, and reports who lacks
 //! them.
+//!
+//! During a *rotation*, the secret file has the new secret on its first line and the previous one
+//! on its second. Both are accepted until the previous one is *retired*.
 
 use std::time::Instant;
 

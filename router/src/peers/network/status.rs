@@ -13,14 +13,15 @@ use super::{Network, refusals};
 use crate::peers::datapath::{self, Datapaths};
 use crate::peers::entries::{Endpoint, HostProblems, LinkQuality, RelayedPeer, Software};
 
-/// The number of reachable peers up to which the sessions between them are listed. That list is
-/// quadratic.
+/// The number of reachable peers up to which the sessions between them are listed. Above it they
+/// are left out, because their number grows with the square of the peers.
 const LINKED_PEERS: usize = 64;
 
 /// The datapath to a peer, as `weft status` presents it.
 #[derive(Default)]
 pub(crate) struct Reach {
     pub(crate) datapath: Option<Datapath>,
+    /// The relays, in order; empty for a direct path.
     pub(crate) path: Vec<PeerName>,
     reason: Option<String>,
     pub(crate) mtu: Option<u32>,

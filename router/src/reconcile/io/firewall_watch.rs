@@ -17,7 +17,7 @@ use crate::config::Config;
 use crate::io::clock;
 use crate::reconcile::DesiredKernel;
 
-/// The poll interval.
+/// The shortest poll interval. It trades CPU time against how long dropped packets go unnoticed.
 const INTERVAL: Duration = Duration::from_millis(400);
 /// How long a new firewall problem must persist before it is confirmed. The delay gives the
 /// reconciler time to restore our FORWARD rules, and another firewall time to finish reloading.

@@ -102,7 +102,7 @@ pub fn spawn(
         drops: Drops::new(&fastpath.firewall),
         fastpath,
         desired,
-        // The daemon has just compared the entries.
+        // `apply_first` has just compared the FDB and neighbour entries.
         changed: Changed {
             entries: false,
             ..Changed::everything()
@@ -140,7 +140,8 @@ struct Reconciler {
     listening: Listening,
     monitors: Monitors,
     entries: EntryUpkeep,
-    /// The revision of other firewalls that our rules take into account, if any.
+    /// The last value of `Firewall::foreign_revision`, which changes when another process writes to
+    /// nftables. With `None`, the next notification counts as such a write.
     firewall_revision: Option<u32>,
     drops: Drops,
     /// When the FDB entries that an earlier run left for unknown peers expire.
@@ -187,8 +188,9 @@ impl Reconciler {
     async fn apply_changes(&mut self, mut status: KernelStatus) {
         let changed = std::mem::take(&mut self.changed);
         if (changed.tables || changed.links) && !changed.other_firewalls {
-            // New rules may need new accept rules in the FORWARD chains of other firewalls. Without
-            // a revision, the notification of our own transaction counts as a change of those.
+            // New rules may need new accept rules in the FORWARD chains of other firewalls.
+            // Forgetting the revision makes the notification of our own transaction trigger a check
+            // of those chains.
             self.firewall_revision = None;
         }
         let may_differ = apply(&mut self.fastpath, &self.desired, &changed, &mut status).await;
@@ -385,7 +387,8 @@ impl Reconciler {
         let host = &self.desired.local;
         self.changed.settings = true;
         self.changed.inner_mtus = self.status.problems.of(Component::InnerMtu).is_some();
-        // A VIP that needs the router has a short lifetime, so that it ends with the process.
+        // A VIP that works only while the router runs has a short address lifetime, so that the
+        // kernel removes it if the process dies. Each poll renews it.
         let vips = &self.fastpath.vips;
         let renewal = vips.renew(&host.rules.vips, |held| held.needs_router).await;
         self.changed.vips = renewal.is_err();

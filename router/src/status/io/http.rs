@@ -122,6 +122,7 @@ async fn health(State(calls): CallQueue) -> HttpResponse {
 /// `GET /readyz` succeeds if the router can attach containers.
 async fn readiness(State(calls): CallQueue) -> HttpResponse {
     match ask(&calls, Request::Health, None).await {
+        // The reply to `Health` lists why the router is not ready.
         Ok(Response::Done(reasons)) if !reasons.is_empty() => {
             let text = format!("not ready: {}\n", reasons.join("; "));
             (StatusCode::SERVICE_UNAVAILABLE, text).into_response()

@@ -14,7 +14,8 @@ const MAX_LENGTH: usize = 1024;
 
 static LINES: Mutex<VecDeque<String>> = Mutex::new(VecDeque::new());
 
-/// Writes to stderr and keeps a copy without colours.
+/// Writes to stderr and keeps a copy without colours. Despite its name, it does not talk to
+/// journald.
 #[derive(Clone, Copy, Debug)]
 pub struct Journal;
 

@@ -23,7 +23,8 @@ impl<'a> Host<'a> {
         let mut ports = if record.name == overview.settings.me {
             overview.policies.host_ports().clone()
         } else {
-            // Without policies no router has the entry, and no verdict needs it.
+            // Routers gossip their ports only while there are policies. A missing entry then means
+            // that the ports are unknown. Without policies, no verdict depends on them.
             let is_truncated = !overview.policies.resolved().policies().policies.is_empty();
             record.entries.get(&()).readable().unwrap_or(HostPorts {
                 is_truncated,
@@ -99,8 +100,8 @@ impl<'a> Hosts<'a> {
         self.all.iter().find(|host| host.name() == name)
     }
 
-    /// Finds an address. Several hosts can have it, as with Docker's 172.18.0.1. The nearest to
-    /// `other` is then meant.
+    /// Finds an address. Several hosts can have it, as with Docker's 172.18.0.1. The one nearest to
+    /// `other`, the connection's other end, is then meant.
     pub(super) fn locate(&self, address: IpAddr, other: Place<'_>) -> Place<'_> {
         if let Some(host) = self.lease_holder(address).and_then(|name| self.get(name)) {
             return if host.has(address) {

@@ -7,6 +7,9 @@
 //!
 //! Where Weft does not know an address, every possible one is evaluated. If their verdicts differ,
 //! there is no answer.
+//!
+//! `dialled` is a connection as its client opens it, and `translated` the same after DNAT. An
+//! *announcer* is a host that routes an external subnet for the cluster (`routes.rs`).
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -290,7 +293,7 @@ impl<'a> Tracer<'a> {
             ..
         } = self.overview;
         let owner = vips.owner(dialled.server, network);
-        // The owner connects to a VIP from that address.
+        // A client with the VIP's own address is the host that owns the VIP.
         let from = match owner.and_then(|owner| self.hosts.get(owner)) {
             Some(host) if dialled.client == dialled.server => Place::Host(host),
             _ => from,
@@ -433,8 +436,8 @@ impl<'a> Tracer<'a> {
         Some(sources)
     }
 
-    /// Returns the source address of a connection that takes no subnet route; `None` if a router
-    /// may change it.
+    /// Returns the source address of a connection that takes no subnet route; `None` if it is
+    /// unknown, as when the path leaves the link and may pass a NAT.
     fn source(&self, dialled: Connection, from: Place<'_>, target: &Host<'_>) -> Option<IpAddr> {
         let Overview { vips, network, .. } = self.overview;
         let on_link = |host: &Host<'_>| {

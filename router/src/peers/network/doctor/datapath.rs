@@ -56,6 +56,7 @@ pub(super) fn lines(network: &Network, now: Instant) -> Vec<Finding> {
         }
     }
 
+    // Diagnose each group once more, now with its host names for the remedy.
     for group in groups.into_values().rev() {
         let names: Vec<String> = group
             .iter()
@@ -138,8 +139,8 @@ impl Advice<'_> {
             });
         }
         if is_relayed {
-            // Acks return through the relay too, so each router has tested the direction in which
-            // it sends.
+            // Heartbeat acks also return through the relay, so a router relays only if its own
+            // sending direction is down. The peer's record tells about the other direction.
             let is_mutual = record
                 .entries
                 .contains::<RelayedPeer>(&self.network.settings.me);

@@ -1,4 +1,7 @@
 //! The sites, peers and dial targets that do not answer, or that refuse this router.
+//!
+//! A *target* is an address to dial, at which no peer need be known yet. *Hints* are the targets
+//! that came in the join token.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -118,7 +121,8 @@ fn hint_problem(network: &Network, addresses: &[String]) -> Option<Problem> {
         TransportKind::Tcp => ("", "TCP"),
     };
 
-    // Where two clouds have the same private range, an address may lead to this very router.
+    // Where two clouds have the same private range, an address may reach this very router, which is
+    // what `Failed` means.
     let is_futile = |dial: ConnectionView| {
         dial.state == ConnectionState::Failed || (dial.unreachable && !is_refused(network, &dial))
     };
@@ -163,6 +167,7 @@ pub(crate) fn awaits_target(network: &Network) -> bool {
     unanswered(network).next().is_some()
 }
 
+/// Returns the dials to targets that have not answered since the start.
 fn unanswered(network: &Network) -> impl Iterator<Item = ConnectionView> {
     let mesh = &network.mesh;
     let reachable: Vec<&Record> = mesh
@@ -198,7 +203,8 @@ fn peer_at_target(network: &Network, dial: &ConnectionView, among: &[&Record]) -
     let target: Target = dial.address.parse().ok()?;
     let is_meant = |record: &&&Record| {
         let is_named = target.host().split('.').next() == Some(record.nickname.as_str());
-        // Sites may use the same private addresses.
+        // Sites may use the same private addresses, so a QUIC target matches only peers of other
+        // sites, and a TCP target only those of ours.
         network.is_in_other_site(record.name) == (dial.transport == TransportKind::Quic)
             && (is_named || is_at(&network.mesh, record, &target))
     };

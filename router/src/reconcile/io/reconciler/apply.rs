@@ -52,12 +52,13 @@ pub(super) async fn apply(
     status: &mut KernelStatus,
 ) -> bool {
     disconnect_ports(fastpath, changed, &mut status.problems).await;
-    // A link sync writes the VIPs itself, after the interfaces.
+    // With `changed.links`, the VIPs are written below, after the link sync (`write_links`).
     if changed.vips && !changed.links {
         write_vips(fastpath, desired, status).await;
     }
 
     let wrote_tables = write_tables(fastpath, desired, changed, status).await;
+    // Without its source filter, the VXLAN device would accept frames from any sender.
     let is_unguarded =
         wrote_tables && status.has_vxlan && status.problems.of(Component::SourceFilter).is_some();
     if wrote_tables || changed.backends {
@@ -88,6 +89,7 @@ pub(super) async fn apply(
     if wrote_tables {
         tables::grant_permits(fastpath, desired, status);
         if status.check(Component::Policies).is_ok() {
+            // `closed` lists every VIP that this host could own. Their rules are now written.
             status.vips.clone_from(&desired.local.rules.vips.closed);
         }
     }
@@ -120,7 +122,8 @@ async fn write_tables(
         writes_all |= fastpath.firewall.update_saved_ruleset();
     }
     writes_all |= routing::observe(fastpath, desired, changed, status).await;
-    // Only the full write withholds the backends whose policies the kernel has rejected.
+    // While the kernel rejects the policies, VIPs must get no new backends. Only the full write
+    // checks that.
     writes_all |= changed.backends && status.problems.of(Component::Policies).is_some();
 
     if !writes_all {
@@ -243,6 +246,7 @@ async fn write_links(
     was_changed || health(status) != before
 }
 
+/// Writes the VIPs, and also the routes to the announcers of subnets.
 async fn write_vips(fastpath: &mut Fastpath, desired: &DesiredKernel, status: &mut KernelStatus) {
     let result = fastpath.vips.converge(&desired.local.rules.vips).await;
     status.nics = match &result {

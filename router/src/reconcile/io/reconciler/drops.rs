@@ -11,7 +11,8 @@ use crate::reconcile::KernelReport;
 
 /// The maximum number of denied connections reported per poll. Further ones wait for the next poll.
 const DENIED_LIMIT: usize = 100;
-/// A reading dumps all rules, so for this many isolated containers a host skips one more poll.
+/// Reading the counters dumps all rules, whose number grows with the containers that policies
+/// select. So one poll is skipped between readings for every this many of them.
 const CONTAINERS_PER_POLL: usize = 25;
 /// The maximum number of polls between two readings.
 const MOST_SKIPPED: usize = 3;

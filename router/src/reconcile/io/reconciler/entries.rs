@@ -1,7 +1,8 @@
 //! The work on FDB and neighbour entries that grows with the cluster, arranged so that containers
 //! do not wait for it.
 //!
-//! A comparison reads the kernel on another thread. A refresh takes a few peers at a time.
+//! A *comparison* dumps the kernel's entries on another thread, and corrects the differences. A
+//! *refresh* rewrites dynamic FDB entries before they age out, a few peers at a time.
 
 use std::time::Duration;
 
@@ -11,8 +12,8 @@ use weft_fastpath::{Component, Dump, Error, Fastpath, Fdb, Problems, RemoteId};
 use crate::io::or_never;
 use crate::reconcile::DesiredKernel;
 
-/// The pause between two periodic comparisons, for each remote endpoint. Up to 6,000 of them, every
-/// resync has one.
+/// The pause between two periodic comparisons, for each remote endpoint. With up to 6,000
+/// endpoints, it fits into the 30 s between resyncs, so each resync compares.
 const PAUSE_PER_ENDPOINT: Duration = Duration::from_millis(5);
 /// The number of peers whose entries are refreshed in one step.
 const REFRESHED_AT_ONCE: usize = 8;
@@ -45,8 +46,8 @@ impl EntryUpkeep {
         }
     }
 
-    /// Whether a resync must include the entries. Removals have notifications, so it finds only
-    /// additions and changes.
+    /// Whether a resync must include the entries. It may skip them, because netlink reports
+    /// removals at once, and only added or altered entries wait for a comparison.
     pub(super) fn is_due(&self, desired: &DesiredKernel, problems: &Problems) -> bool {
         let endpoints = u32::try_from(desired.remotes.entries().ports.len()).unwrap_or(u32::MAX);
         let has_failed = |part| problems.of(part).is_some();
@@ -101,7 +102,8 @@ impl EntryUpkeep {
         problems: &mut Problems,
     ) {
         match step {
-            // The dump may have lost its interface. The next one decides.
+            // An interface may have been recreated during the dump. Another dump is due, which
+            // reports the error if it lasts.
             Step::Compare(Err(_)) if self.needs_dump => {}
             Step::Compare(Err(error)) => problems.set(Component::Fdb, [error]),
             Step::Compare(Ok(found)) => compare_entries(fastpath, desired, found, problems).await,
@@ -126,7 +128,8 @@ pub(super) async fn compare_entries(
     found: Fdb,
     problems: &mut Problems,
 ) {
-    // The interface with the bridge's name may be foreign.
+    // If the bridge could not be set up, the interface of that name may belong to another program,
+    // so leave its entries alone.
     if problems.of(Component::Bridge).is_none() {
         let has_filter = problems.of(Component::SourceFilter).is_none();
         let links = desired.links(has_filter);

@@ -46,6 +46,7 @@ async fn plan(fastpath: &Fastpath, desired: &DesiredKernel) -> Result<Vec<String
     for table in firewall.unknown_tables()? {
         lines.push(format!("delete the {table}"));
     }
+    // `true` assumes the source filter, which a resync writes before the VXLAN device.
     lines.extend(fastpath.plan(&desired.links(true)).await?.lines());
 
     // If the native routing interface is unusable, there are no rules to compare. `weft status`

@@ -109,7 +109,8 @@ impl Monitors {
         match change {
             AddressChange::Learned { mac, .. } => _ = learned.insert(*mac, true),
             AddressChange::Forgotten { mac } => _ = learned.insert(*mac, false),
-            // The delay drains the older notifications, which would contradict the list.
+            // All learned addresses must be listed anew. Wait until the queued notifications are
+            // discarded, or they would be applied on top of the newer list.
             AddressChange::Lost => self.list_learned_after(LEARNED_INTERVAL),
         }
     }

@@ -33,7 +33,8 @@ pub(super) async fn observe(
     *routing != before
 }
 
-/// Writes the routes that keep packets in the overlay without nftables. They need the bridge.
+/// Writes the *guard*: routes and routing rules that keep packets for remote subnets in the overlay
+/// even if our nftables tables are flushed. Call it after the bridge is set up.
 pub(super) async fn keep_guard(
     fastpath: &mut Fastpath,
     desired: &DesiredKernel,
@@ -59,7 +60,7 @@ pub(super) async fn keep_guard(
     }
 }
 
-/// Enables forwarding on the NICs, but only behind the rules that restrict it.
+/// Enables forwarding on the NICs, but only once the nftables rules that restrict it are written.
 pub(super) async fn keep_forwarding(
     fastpath: &mut Fastpath,
     desired: &DesiredKernel,

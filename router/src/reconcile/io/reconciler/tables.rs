@@ -1,5 +1,8 @@
 //! Writes Weft's nftables tables, in an order that never opens a container before its policies are
 //! in effect.
+//!
+//! A *permit* opens a container's bridge port. Once the cluster has had a policy, the kernel drops
+//! all traffic of a port without one (`policy/permits.rs`).
 
 use std::collections::BTreeMap;
 
@@ -91,7 +94,8 @@ pub(super) fn write_backends(
     let mut tables = vec![policy_table(&host.links.bridge, &host.enforcement)];
     tables.extend(vip_tables(&host.links.bridge, &host.rules.vips));
     fastpath.firewall.change_together(&tables)?;
-    // The first backend behind sleeve creates a table that must end with the router.
+    // The first backend that is reached over sleeve creates a table that is valid only while the
+    // router runs. `protect` makes the kernel delete it when the process exits.
     fastpath.firewall.protect(&host.enforcement)
 }
 
