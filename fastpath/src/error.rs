@@ -107,7 +107,8 @@ impl Error {
         }
     }
 
-    /// Says what ends this failure of an operation that the router repeats.
+    /// Returns the advice that `weft status` shows with this error. It assumes that the router
+    /// keeps retrying the operation.
     pub(crate) fn remedy(&self) -> &'static str {
         match self {
             Self::Conflict { .. } => {

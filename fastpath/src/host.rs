@@ -57,7 +57,8 @@ pub struct Needs {
     forwards6: bool,
     /// The interfaces that must forward IPv6 for VIPs.
     forwarding6: BTreeSet<String>,
-    /// Whether machines use this host as their next hop to the subnets of other hosts.
+    /// Whether machines in a subnet that this host announces may use it as their next hop to the
+    /// subnets that other hosts announce.
     is_next_hop: bool,
 }
 

@@ -19,7 +19,9 @@ pub(crate) mod sys;
 
 use crate::error::Error;
 
-/// The number of observe-and-apply rounds after which convergence is reported as failed.
+/// The number of observe-and-apply rounds after which convergence is reported as failed. Normally
+/// one round applies the changes and the next finds none. The rest allow for races with other
+/// programs.
 pub(crate) const ROUNDS: usize = 4;
 
 /// The result of a teardown.

@@ -47,7 +47,7 @@
 //! - `native/`: native routing between the hosts of one subnet
 //! - `nat/`: published ports (DNAT), and the conntrack entries that a change makes stale
 //! - `vip/`: virtual IPs in the LAN, for ingress and egress
-//! - `subnets/`: subnet routes, and IP forwarding for Weft alone
+//! - `subnets/`: subnet routes, and IP forwarding that is restricted to Weft's traffic
 //! - `policy/`: enforcement of network policies, also on the secondary interfaces of containers
 //! - `firewall/`: masquerade, anti-spoofing, the list of all nftables tables, and the diagnosis of
 //!   other firewalls

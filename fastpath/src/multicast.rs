@@ -1,9 +1,9 @@
 //! The IGMP and MLD messages by which the router learns which multicast groups its containers have
 //! joined.
 //!
-//! The kernel cannot tell it. Listing the groups of another namespace takes `CAP_SYS_ADMIN` before
-//! Linux 6.14. The bridge's own snooping is optional, changes delivery within a site, and turns
-//! itself off when its table is full.
+//! The router parses them itself, because it cannot rely on the kernel for this. Listing the groups
+//! of another namespace takes `CAP_SYS_ADMIN` before Linux 6.14. The bridge's own snooping is
+//! optional, changes delivery within a site, and turns itself off when its table is full.
 
 pub mod io;
 
@@ -38,7 +38,8 @@ const CHANGE_TO_EXCLUDE: u8 = 4;
 const ALLOW_NEW_SOURCES: u8 = 5;
 const BLOCK_OLD_SOURCES: u8 = 6;
 
-/// The time within which a query must be answered, in tenths of a second.
+/// The time within which a query must be answered, in tenths of a second. Members spread their
+/// reports over it, so a shorter time gives faster answers in a denser burst.
 const RESPONSE_TIME: u8 = 5;
 
 /// What a report says about one group. Sources are ignored: a receiver of one source counts as a

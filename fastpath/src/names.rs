@@ -42,7 +42,8 @@ const BRIDGE_LIMIT: usize = NAME_LIMIT - 3;
 /// The maximum length of an attachment ID, in bytes. The ID, the bridge name and the interface name
 /// must together fit in a 255-byte interface alias.
 const ID_LIMIT: usize = 200;
-/// The latest time that fits in an alias too, in milliseconds since the Unix epoch.
+/// The largest lease time (see `Mark::dated`) that fits in an alias beside the longest ID, in
+/// milliseconds since the Unix epoch.
 const LATEST_LEASE: u64 = 999_999_999_999_999;
 
 /// The name of the bridge, from which the names of all our objects are derived.
@@ -290,7 +291,7 @@ fn printable(text: &str) -> String {
 }
 
 /// Computes the 64-bit FNV-1a hash, which is stable across releases. If two host veth names
-/// collide, the interface aliases still distinguish them.
+/// collide, the alias shows that the link is another container's, and the second attach fails.
 fn fnv1a(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
@@ -300,7 +301,8 @@ fn fnv1a(bytes: &[u8]) -> u64 {
 /// Returns the name of one of our nftables tables: `weft<purpose>-<bridge>`, in every family.
 ///
 /// `purpose` consists of lower-case ASCII letters and digits, and may be empty. The first hyphen
-/// therefore ends it, and no name belongs to two bridges.
+/// therefore ends it, and no name belongs to two bridges. After a rollback, the older version of
+/// Weft recognises the newer one's tables by this pattern, and removes them.
 pub fn table_name(purpose: &str, bridge: &BridgeName) -> String {
     let name = format!("weft{purpose}-{bridge}");
     debug_assert!(

@@ -42,9 +42,10 @@ pub enum Component {
     SubnetRules,
     /// The routes to the hosts that announce subnets.
     SubnetRoutes,
-    /// The routes that keep packets for routed subnets in the overlay without nftables.
+    /// The routes that keep packets for routed subnets in the overlay, even if the nftables rules
+    /// are missing.
     SubnetGuard,
-    /// The same for the container ranges.
+    /// The routes that keep packets for the container ranges off the default route.
     RangeGuard,
     /// The routing rules of other programs that precede ours.
     OtherRoutingRules,

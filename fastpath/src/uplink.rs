@@ -17,7 +17,8 @@ impl Underlay {
     /// Both versions.
     pub const ALL: [Self; 2] = [Self::V4, Self::V6];
 
-    /// Returns the VXLAN overhead in bytes, excluding the outer Ethernet header.
+    /// Returns the VXLAN overhead in bytes: the outer IP (20 or 40), UDP (8), VXLAN (8) and inner
+    /// Ethernet (14) headers.
     pub fn overhead(self) -> u16 {
         match self {
             Self::V4 => 50,

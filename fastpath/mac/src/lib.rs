@@ -41,7 +41,8 @@ pub struct MacAddr([u8; 6]);
 #[error("`{0}` is not a MAC address; expected six hex octets separated by colons")]
 pub struct InvalidMac(pub String);
 
-/// The order of the octets. A derived one would call `memcmp` at each step through a large FDB.
+/// Lexicographic order, compared as one integer. The derived `Ord` gives the same order, but calls
+/// `memcmp` for each comparison, of which a lookup in a large FDB makes many.
 impl Ord for MacAddr {
     #[inline]
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
@@ -85,10 +86,10 @@ impl MacAddr {
 
     /// Returns the MAC address for the host veth of the container with this IPv4 address.
     ///
-    /// The MAC address encodes the container's IPv4 address and its kind of spoof check, so that a
-    /// router can recover both after losing its state. The prefix is `02:58` if the spoof check
-    /// allows only that IPv4 address, and `02:59` otherwise. The four IPv4 octets follow. No frames
-    /// are sent to this MAC address.
+    /// The MAC address encodes the container's IPv4 address and its kind of spoof check (the
+    /// nftables rules that restrict its source addresses), so that a router can recover both after
+    /// losing its state. The prefix is `02:58` if the spoof check allows only that IPv4 address,
+    /// and `02:59` otherwise. The four IPv4 octets follow. No frames are sent to this MAC address.
     pub const fn for_host_veth(address: Ipv4Addr, plain_spoof_check: bool) -> Self {
         let [a, b, c, d] = address.octets();
         let kind = if plain_spoof_check { 0x58 } else { 0x59 };

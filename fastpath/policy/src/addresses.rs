@@ -1,5 +1,6 @@
 //! The addresses of the endpoints, kept apart from the resolved policies because they change far
-//! more often.
+//! more often. An endpoint is an entry of `Policies::endpoints`: one pod, or an identity, which
+//! stands for all pods that no policy can tell apart (see `identity.rs`).
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,8 +28,9 @@ pub struct AddressMap {
     counts: BTreeMap<(IpAddr, Owner), u32>,
     /// The keys that `counts` has gained or lost since the policies were last written.
     changed: BTreeSet<(IpAddr, Owner)>,
-    /// The indices of the endpoints in those policies.
+    /// The endpoint index of each identity, in the policies that were last passed to `fill`.
     identities: BTreeMap<Identity, u32>,
+    /// The endpoint index for unknown pods, and for identities that those policies lack.
     unknown: Option<u32>,
 }
 
@@ -86,8 +88,9 @@ impl AddressMap {
         index.map(|index| index as usize)
     }
 
-    /// Gives the endpoints their addresses. The identities are among the endpoints from index
-    /// `first` on, and `unknown` is the endpoint of [`Owner::Unknown`], if a rule needs one.
+    /// Gives the endpoints their addresses. Identities are looked for only from index `first` on,
+    /// because earlier endpoints may come from another policy source, which numbers its own.
+    /// `unknown` is the endpoint of [`Owner::Unknown`], if a rule needs one.
     pub fn fill(&mut self, policies: &mut Policies, first: usize, unknown: Option<u32>) {
         let endpoints = policies.endpoints.iter().zip(0..).skip(first);
         self.identities = endpoints

@@ -1,4 +1,5 @@
-//! Makes a container the same peer at each of its addresses.
+//! Makes rules match a container at its aliases: its addresses on other programs' bridges, such as
+//! Docker's. A connection then gets the same verdict whichever address it uses.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,8 +10,8 @@ use crate::blocks::Block;
 use crate::model::{Peers, Policies};
 
 impl Policies {
-    /// Makes every selector and IP block match each key of `aliases` if and only if it matches the
-    /// value.
+    /// Makes every selector and IP block match an alias if and only if it matches the container's
+    /// own (Weft) address. `aliases` maps the former to the latter.
     pub fn add_aliases(&mut self, aliases: &BTreeMap<IpAddr, IpAddr>) {
         for (alias, own) in aliases {
             for endpoint in &mut self.endpoints {

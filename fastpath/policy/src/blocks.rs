@@ -50,6 +50,7 @@ pub fn ranges<'a>(blocks: impl Iterator<Item = &'a Block>, ipv4: bool) -> Vec<(I
         }
         all.extend(one);
     }
+    // With `ipv4`, every number came from an IPv4 address, so the conversion cannot fail.
     let address = |number: u128| match ipv4 {
         true => IpAddr::V4(Ipv4Addr::from_bits(
             u32::try_from(number).unwrap_or(u32::MAX),

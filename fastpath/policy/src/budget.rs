@@ -1,6 +1,8 @@
 //! Limits the CPU time and memory spent on resolving the policies of one namespace.
 //!
-//! Work is measured in label comparisons.
+//! Work is measured in label comparisons. Memory is charged in the same unit. The limits trade the
+//! size of the largest usable policy against how long one tenant can delay all others. A policy
+//! over its budget still isolates its pods, but allows nothing (see `resolve.rs`).
 
 use serde_json::Value;
 
@@ -9,7 +11,8 @@ const POLICY_LIMIT: usize = 12_000_000;
 const NAMESPACE_LIMIT: usize = 32_000_000;
 
 /// What each pod or identity and each namespace of the cluster adds to the budget of a policy. That
-/// pays for two selectors that match them all. A namespace gets twice as much.
+/// pays for two selectors that match them all, with eight comparisons each. The budget of a
+/// namespace grows by twice as much.
 const PER_OBJECT: usize = 2 * (MEMBER + 8);
 
 /// The work charged per policy, per JSON value, per byte of text, and per pod that a selector

@@ -12,7 +12,8 @@ use crate::object::{Object, Objects, Pod, labels};
 /// The namespace of the containers and the policies that name none.
 pub(crate) const DEFAULT_NAMESPACE: &str = "default";
 
-/// The label that holds the name of a namespace. Outside Kubernetes it has no other.
+/// The label that holds the name of a namespace. Outside Kubernetes, namespaces have no other
+/// labels.
 pub(crate) const NAMESPACE_LABEL: &str = "kubernetes.io/metadata.name";
 
 /// The longest name of a namespace, in bytes.
@@ -44,8 +45,8 @@ pub fn is_namespace(name: &str) -> bool {
 }
 
 impl Pod {
-    /// Describes a container. It has the `built_in` labels besides its `own`, which may also name
-    /// its ports.
+    /// Describes a container. `built_in` are the labels that Weft derives, such as `name`. `own`
+    /// are those from the user or the runtime, which may also define named ports.
     pub fn container<'a>(
         name: String,
         namespace: Option<&str>,
@@ -73,7 +74,8 @@ impl Pod {
     }
 
     /// Returns a placeholder that no policy for containers selects, because its namespace has an
-    /// invalid name.
+    /// invalid name. It takes the place of a Kubernetes pod, so that `weft policy apply` cannot
+    /// override the Kubernetes policies.
     pub fn unselectable(name: String, addresses: BTreeSet<IpAddr>) -> Self {
         Self {
             namespace: "(none)".to_owned(),

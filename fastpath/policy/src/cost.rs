@@ -4,7 +4,7 @@
 //! Cost is measured in set elements. A policy costs nothing on hosts where it selects no container.
 //!
 //! The limits grow with the cluster, and the set of all pods is free, because a host has it only
-//! once.
+//! once. Higher limits would admit larger policies, for more kernel memory and slower updates.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,6 +14,7 @@ use crate::selector::ALL_PODS;
 
 /// A limit on the cost, in set elements.
 struct Limit {
+    /// The limit in a cluster without pods.
     base: usize,
     /// What each pod of the cluster adds.
     per_pod: usize,
@@ -170,7 +171,8 @@ fn costs_by_namespace(
 /// that is close to that.
 ///
 /// `here` holds the indices of this host's endpoints. Namespaces are processed in order of
-/// increasing cost, and so are the policies within each namespace.
+/// increasing cost, and so are the policies within each namespace, so that a shared limit hits the
+/// most expensive ones.
 pub fn fit_into_kernel<'a>(policies: &mut Policies, here: impl IntoIterator<Item = &'a u32>) {
     let here: BTreeSet<u32> = here.into_iter().copied().collect();
     let sizes = Sizes::of(policies);

@@ -1,4 +1,6 @@
-//! Evaluates policies for one connection in user space.
+//! Evaluates policies for one connection in user space. Packets are filtered by the nftables rules
+//! that `weft-fastpath` builds from the same model, so the two must agree. `model.rs` describes the
+//! tiers.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};

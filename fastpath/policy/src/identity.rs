@@ -45,7 +45,8 @@ impl fmt::Display for Identity {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Attributes {
     namespace: String,
-    /// A key without a value has one that no policy names. `Exists` still matches it.
+    /// The labels whose key a policy names. A value that no policy names is left out, but its key
+    /// stays, because `Exists` matches it.
     labels: Labels,
     ports: Vec<NamedPort>,
 }
@@ -144,7 +145,8 @@ impl Identities {
             return;
         };
         usage.pods = usage.pods.saturating_sub(1);
-        // The number of a named port is part of the rules.
+        // An unused identity has no addresses, so it is harmless. But the numbers of its named
+        // ports are written into the rules, and only resolving again removes them.
         self.is_changed |= usage.pods == 0 && usage.has_ports;
     }
 

@@ -11,8 +11,8 @@ use crate::object::NamedPort;
 /// The prefix of a label that names a port: `port.weft.internal/dns=53/udp`.
 pub(crate) const PORT_PREFIX: &str = "port.weft.internal/";
 
-/// Stands for a value that is not valid in a selector. It is not valid either, so it equals no
-/// value of a selector.
+/// Replaces a label value that Kubernetes would reject. `*` is invalid too, so no valid selector
+/// can match it by value.
 const OTHER_VALUE: &str = "*";
 
 /// The longest label value or DNS label, and the longest DNS subdomain, in bytes.
@@ -107,6 +107,7 @@ pub fn selectable_labels(labels: &ContainerLabels) -> ContainerLabels {
 fn selectable_value<'a>(key: &str, value: &'a str) -> Option<&'a str> {
     match check_label(key, value) {
         Err(LabelError::Key(_)) => None,
+        // A malformed named port may still be a valid label value, which selectors can match.
         Err(_) if check_value(value).is_err() => Some(OTHER_VALUE),
         _ => Some(value),
     }

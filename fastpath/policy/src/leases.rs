@@ -2,7 +2,8 @@
 //!
 //! The API server says which labels a pod has and where it is scheduled. It learns the pod's
 //! address only after the pod has started, and never learns a node's bridge address. The routers
-//! know both, from their leases.
+//! know both, from their leases: each router lists the addresses in use on its host in its gossiped
+//! record.
 //!
 //! - The leased address of a pod that is scheduled on the router's node belongs to that pod.
 //! - That of any other pod, such as one of another cluster, belongs to the group [`UNKNOWN_PODS`],
@@ -41,7 +42,8 @@ pub struct Node {
     pub pods: BTreeSet<String>,
 }
 
-/// A pod on another node. It shares the endpoint of its identity.
+/// A pod on another node. It has no entry of its own in `Policies::endpoints`, but shares that of
+/// its identity: the pods that no policy can tell apart (see `identity.rs`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RemotePod {
@@ -132,7 +134,8 @@ pub struct PodIndex {
     reporters: NamesByAddress,
     /// The leases by peer name.
     leases: BTreeMap<Arc<str>, Leases>,
-    /// The peers that have a lease for an address.
+    /// The peers that have a lease for an address. `set_leases` keeps this in step with `leases`,
+    /// so `users` can index that without a check.
     lessors: NamesByAddress,
     /// The bridge addresses by peer name.
     bridges: BTreeMap<String, Vec<IpAddr>>,
@@ -290,7 +293,7 @@ impl PodIndex {
             .filter(|(_, lessee)| **lessee == Lessee::Bridge);
         let bridges: Vec<IpAddr> = bridges.map(|(address, _)| *address).collect();
         let old_bridges = self.bridges.remove(peer).unwrap_or_default();
-        let has_other_bridges = old_bridges != bridges;
+        let bridges_changed = old_bridges != bridges;
         if !leases.addresses.is_empty() {
             self.bridges.insert(peer.to_owned(), bridges);
             self.leases.insert(name, leases);
@@ -298,7 +301,7 @@ impl PodIndex {
         for address in affected {
             self.assign(address);
         }
-        has_other_bridges
+        bridges_changed
     }
 
     /// Returns the addresses that a pod's status or its router gives it.

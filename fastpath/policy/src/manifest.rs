@@ -205,6 +205,7 @@ fn is_meant_as_policy(version: &str, kind: &str) -> bool {
         // These are the group's other kinds, so anything else is a misspelling.
         return !["Ingress", "IngressClass", "IPAddress", "ServiceCIDR"].contains(&kind);
     }
+    // The group of a third-party API has a dot. One with `k8s` is taken for a misspelling.
     let is_built_in = !group.contains('.') || group.contains("k8s");
     is_built_in && kind.eq_ignore_ascii_case(KIND)
 }

@@ -30,7 +30,7 @@ const SHARED_GROUPS: usize = 3;
 ///
 /// `weft-kube` sends them as JSON, and the router saves that. An unknown field is an error at every
 /// depth, because it may restrict traffic. So a new field must be omitted while it has its default
-/// value.
+/// value, or an older router would reject all policies.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Policies {
@@ -63,7 +63,8 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    /// Whether the endpoint stands for many pods, so that its name is not that of its addresses.
+    /// Whether the endpoint stands for many pods, so that its name does not say which pod has one
+    /// of its addresses.
     pub fn is_shared(&self) -> bool {
         self.name == UNKNOWN_PODS || Identity::of(self).is_some()
     }

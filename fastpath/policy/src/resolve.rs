@@ -63,6 +63,7 @@ impl Objects {
             name: pod.full_name(),
             addresses: pod.addresses.clone(),
         };
+        // `Groups` has numbered the members of each group in this order: pods, then nodes.
         let endpoints = self.pods.iter().chain(&self.nodes).map(endpoint).collect();
         Policies {
             endpoints,
@@ -80,7 +81,8 @@ struct Resolver<'a> {
 }
 
 impl Resolver<'_> {
-    /// Resolves the policies of one namespace, smallest first, until its budget runs out.
+    /// Resolves the policies of one namespace, until its budget runs out. The smallest go first, so
+    /// that one huge policy does not use up the budget of the others.
     fn namespace(&mut self, mut objects: Vec<&Object>) {
         objects.sort_by_cached_key(|object| budget::charge_for(&object.spec));
         let mut near_limit = None;
@@ -172,7 +174,8 @@ impl Object {
     #[must_use]
     pub fn without_rules(&self) -> Self {
         let spec = &self.spec;
-        // Without `policyTypes`, the egress rules imply egress isolation, which must outlast them.
+        // Without `policyTypes`, a policy isolates egress only if it has egress rules. These are
+        // removed here, so the types must be spelt out.
         let types = match (spec["policyTypes"].get(0), spec["egress"].get(0)) {
             (None, Some(_)) => &json!(["Ingress", "Egress"]),
             _ => &spec["policyTypes"],

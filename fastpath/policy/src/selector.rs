@@ -137,6 +137,7 @@ impl fmt::Display for Requirement {
 }
 
 /// The names that [`Groups::pods`] gives to `namespaceSelector: {}`, in Kubernetes and outside it.
+/// `cost.rs` recognises the group by them, so they must follow any change of that format.
 pub(crate) const ALL_PODS: [&str; 2] = [
     "pods all of namespaces all",
     "containers all of namespaces all",
@@ -158,7 +159,8 @@ pub(crate) struct Groups<'a> {
     /// The named ports, keyed by port name and pod index.
     ports: BTreeMap<&'a str, BTreeMap<u32, Vec<&'a NamedPort>>>,
     pub(crate) all: Vec<Group>,
-    /// The index in `all` of each group, by name.
+    /// The index in `all` of each group, by name. The name is the selector as text, so selectors
+    /// that differ in meaning must never print alike.
     known: BTreeMap<String, usize>,
     /// The budget of the current policy. Once it is exhausted, selectors match nothing.
     pub(crate) budget: Budget,
@@ -187,7 +189,7 @@ impl<'a> Groups<'a> {
 
     /// Returns the group of the pods that a selector matches.
     pub(crate) fn pods(&mut self, within: &Within<'_>, selector: &Selector) -> usize {
-        // Only containers have the namespace without a name.
+        // Outside Kubernetes, the namespace `default` always exists, and is stored as "".
         let noun = if self.objects.namespaces.contains_key("") {
             "containers"
         } else {
@@ -255,7 +257,7 @@ impl<'a> Groups<'a> {
     }
 
     /// Returns the group of the pods that the API server does not list. It is empty until the
-    /// router fills it.
+    /// router fills it from gossip (`PodIndex::fill`).
     pub(crate) fn unknown_pods(&mut self) -> usize {
         self.find_or_add(UNKNOWN_PODS.to_owned(), BTreeSet::new())
     }

@@ -42,6 +42,8 @@ impl<'a> Review<'a> {
         let spec = &self.policy.spec;
         let selected = self.select("spec.podSelector", spec);
         let selector = selector(&spec["podSelector"]).unwrap_or_default();
+        // A policy in `default` (stored as "") that selects nothing or everything may have been
+        // meant for other namespaces too.
         if self.policy.namespace.is_empty()
             && (selected.is_empty() || selector == Selector::default())
         {
@@ -166,6 +168,7 @@ impl<'a> Review<'a> {
     }
 }
 
+/// Parses a selector; `None` if it is absent. Errors are for `manifest.rs` to report.
 fn selector(value: &Value) -> Option<Selector> {
     Option::deserialize(value).ok().flatten()
 }

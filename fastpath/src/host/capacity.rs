@@ -12,7 +12,8 @@ use weft_problem::{Code, Problem};
 use super::settings::remedy;
 use crate::firewall::conntrack_limits::conntrack_problem;
 
-/// How long a table is reported as full after its last overflow.
+/// How long a table is reported as full after its last overflow. A longer time bridges the gaps
+/// between overflows, but keeps a solved problem on display.
 const REMEMBERED: Duration = Duration::from_secs(60);
 
 /// The kernel's default for `gc_thresh3`.
@@ -46,6 +47,7 @@ impl NeighbourTable {
         // The counter runs since boot, so the first sample says nothing about the present.
         let last = self.last.replace(reading)?;
         if reading.limit > last.limit {
+            // The limit was raised, as the remedy asks, so earlier overflows no longer count.
             self.full_until = None;
         } else if reading.overflows > last.overflows {
             self.full_until = Some(now + REMEMBERED);

@@ -38,7 +38,8 @@ pub struct Prerequisites {
     pub(crate) kernel: Kernel,
     /// The host's NICs, as of the last dump of addresses and routes.
     nics: Nics,
-    /// Whether the routes of the ranges of earlier runs are removed.
+    /// Whether `guard_ranges` has removed the routes that earlier runs left for other container
+    /// ranges. That dumps all routes, so it is done only once.
     has_pruned_ranges: bool,
     neighbours: NeighbourTable,
     neighbours6: NeighbourTable,
@@ -79,7 +80,7 @@ impl Prerequisites {
         Ok(())
     }
 
-    /// Removes those routes, and resets `src_valid_mark` where Weft has set it.
+    /// Removes the routes of `guard_ranges`, and resets `src_valid_mark` where Weft has set it.
     pub(crate) async fn teardown(&self) -> Result<(), Error> {
         for nic in settings::interfaces() {
             let path = format!("net/ipv4/conf/{nic}/src_valid_mark");
@@ -125,7 +126,8 @@ impl Prerequisites {
             {
                 continue;
             }
-            // No routing rule helps against a route of the main table.
+            // If a route of the main table is the cause, report that route. The remedy of
+            // `diverted`, a rule that looks up the main table, would not help.
             match check::capturing(needs, &found, address.trunc(), other) {
                 Some(overlap) => {
                     problems.retain(|problem| problem.subject != overlap.subject);
@@ -179,8 +181,11 @@ impl Prerequisites {
         Ok(problems)
     }
 
-    /// Updates the interfaces that forward for Weft alone. Returns whether they have changed. Write
-    /// the [`routing_tables`](crate::routing_tables) then, before [`Self::enable_forwarding`].
+    /// Updates `host.opened`: the interfaces on which IP forwarding is enabled only because Weft
+    /// needs it. Returns whether they have changed. If so, write the
+    /// [`routing_tables`](crate::routing_tables) before [`Self::enable_forwarding`]: their
+    /// forwarding filter (`subnets/forwarding.rs`) keeps these interfaces from routing other
+    /// traffic.
     pub async fn plan_forwarding(&mut self, needs: &Needs, host: &mut Arc<HostRouting>) -> bool {
         self.nics.is_router = settings::is_router(false);
         self.nics.is_router6 = settings::is_router(true);
@@ -205,7 +210,8 @@ impl Prerequisites {
                 self.nics.is_router
             };
             if !is_router {
-                // An interface that forwards without our tag was configured by the administrator.
+                // Where Weft enables forwarding, it sets a bit in the interface's sysctl `tag`. An
+                // interface that forwards without it was configured by the administrator.
                 if nic.is_tagged() || (wanted.contains(nic) && nic.is_off()) {
                     opened.insert(nic.clone());
                 }

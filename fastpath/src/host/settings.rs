@@ -8,7 +8,8 @@ use weft_problem::{Code, Command, Installation, Problem, Remedy, Severity};
 use super::Needs;
 use crate::subnets::forwarding::Forwarding;
 
-/// The kernel takes every `src_valid_mark` but 0 as "on". This value shows that Weft has set it.
+/// The kernel takes every `src_valid_mark` but 0 as "on". This value, Weft's port number, shows
+/// that Weft has set it, so that a teardown leaves an administrator's 1 alone.
 pub(super) const MARK_IS_VALID: i32 = 6783;
 
 /// An integer sysctl and its acceptable values.
@@ -95,7 +96,8 @@ pub(crate) struct Nics {
     pub(crate) is_router6: bool,
     /// The interfaces whose strict `rp_filter` would refuse packets from a remote subnet.
     pub(crate) strict: BTreeSet<String>,
-    /// The interfaces that the forwarding filter restricts.
+    /// The interfaces on which Weft has enabled forwarding, and which its filter
+    /// (`subnets/forwarding.rs`) keeps from routing other traffic.
     pub(crate) filtered: BTreeSet<Forwarding>,
 }
 
@@ -109,7 +111,8 @@ pub(crate) fn needed(needs: &Needs, nics: &Nics) -> Vec<Setting> {
     let bridge = needs.bridge.as_str();
     let no_arp = "this host does not answer all ARP requests from containers and peers, so DNS or \
                   fastpath may fail";
-    // The larger of the two values counts. 2 ignores senders from other subnets, and 8 all senders.
+    // The kernel uses the larger of the bridge's `arp_ignore` and that of `all`. The value 2
+    // ignores senders from other subnets, and 8 all senders.
     let mut settings = vec![
         Setting::managed(ipv4(bridge, "arp_ignore"), &[0, 1, 3], no_arp),
         Setting::reported(ipv4("all", "arp_ignore"), &[1, 0, 3], no_arp),
@@ -188,6 +191,7 @@ fn forwarding(needs: &Needs, nics: &Nics) -> Vec<Setting> {
             });
         }
     } else if nics.filtered.iter().any(|nic| !nic.is_ipv6) {
+        // The NICs still forward from an earlier configuration, so the bridge must not.
         let harm = "containers can send to external networks, although this host is not exposed";
         settings.push(Setting::managed(ipv4(bridge, "forwarding"), &[0], harm));
     }

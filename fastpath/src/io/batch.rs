@@ -25,8 +25,8 @@ use crate::error::Error;
 const BATCH_SIZE: usize = 100;
 /// The maximum size of a reply in bytes. An error reply echoes the request.
 pub(super) const REPLY: usize = 4096;
-/// The size of a part of a dump in bytes, which is the most that the kernel sends. It walks an FDB
-/// from the start for every part, and makes the parts as large as the reads.
+/// The read buffer for a dump, in bytes. The kernel sizes the datagrams of a dump to the reader's
+/// buffer, up to this limit. Large ones matter, because it walks an FDB from the start for each.
 const DUMP_PART: usize = 32 << 10;
 
 /// A request and its netlink flags, without `NLM_F_REQUEST` and `NLM_F_ACK`.
@@ -71,7 +71,7 @@ impl Batches {
     pub(crate) fn open() -> io::Result<Self> {
         let socket = Socket::new(NETLINK_ROUTE)?;
         // With `NETLINK_CAP_ACK` an error reply echoes only the request's header. Older kernels
-        // echo all of it.
+        // reject the option and echo all of it, which `REPLY` has room for.
         let _ = socket.set_cap_ack(true);
         Ok(Self(Mutex::new((socket, 0))))
     }

@@ -35,7 +35,7 @@ pub(crate) struct Kernel {
     /// The rtnetlink handle for requests.
     pub(crate) handle: Handle,
     /// A socket in the same namespace, for ioctls. `None` for a container's namespace, where we
-    /// have only netlink.
+    /// have only netlink, and for a `strict` connection.
     socket: Option<Arc<OwnedFd>>,
     /// The socket for deleting interfaces. `None` for a container's namespace, in which Weft never
     /// deletes interfaces.
@@ -83,7 +83,8 @@ impl Kernel {
         })
     }
 
-    /// Connects through a duplicate of a netlink socket that another process opened.
+    /// Connects through a duplicate of a netlink socket that another process opened in a
+    /// container's namespace. Requests then act on that namespace, without `setns`.
     pub(crate) fn through(netlink: &OwnedFd) -> Result<Self, Error> {
         let copy = netlink
             .try_clone()

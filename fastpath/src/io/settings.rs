@@ -52,8 +52,8 @@ pub(crate) fn interfaces() -> impl Iterator<Item = String> {
     entries.filter_map(|entry| entry.file_name().into_string().ok())
 }
 
-/// Writes a sysctl through `/proc/sys`. If that fails, as it does in a pod, a per-interface IPv4
-/// sysctl is written over netlink instead.
+/// Writes a sysctl through `/proc/sys`. If that fails, as it does in a pod, where it is read-only,
+/// the four per-interface IPv4 sysctls numbered above are written over netlink instead.
 pub(crate) async fn write(kernel: &Kernel, path: &str, value: i32) -> Result<(), Error> {
     let Err(error) = std::fs::write(format!("/proc/sys/{path}"), value.to_string()) else {
         return Ok(());

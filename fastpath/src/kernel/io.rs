@@ -146,7 +146,9 @@ impl Fastpath {
         Ok(observe::links(&self.kernel, &self.bridge).await?.actual)
     }
 
-    /// Whether an earlier run has left its sleeve port up, and no flush has removed its rules.
+    /// Whether sleeve may forward before the first convergence: the router's previous run has left
+    /// the sleeve veth pair up, and its nftables rules are still in force. The VXLAN source filter
+    /// serves as the sign that the ruleset was not flushed.
     pub async fn can_forward(&self) -> bool {
         let Ok(actual) = self.observe_links().await else {
             return false;
@@ -300,8 +302,9 @@ impl Fastpath {
         Ok(changes)
     }
 
-    /// Applies FDB and neighbour changes once their uplinks forward, which a new one does only
-    /// after a moment.
+    /// Applies FDB and neighbour changes. First waits for their uplinks (the bridge ports towards
+    /// other hosts) to reach the forwarding state, because the kernel rejects dynamic entries until
+    /// then.
     ///
     /// # Errors
     /// Fails like [`KernelEntries::write`].

@@ -40,7 +40,8 @@ impl Actual {
         let ours = |name: &String, link: &Link| match &link.owner {
             Owner::Ours(mark) => mark.bridge == *bridge,
             Owner::Unmarked => {
-                // A host veth without an alias may be another router's, if it is on another bridge.
+                // Only the alias (`IFLA_IFALIAS`) names the owning router, and this link has none.
+                // A host veth on another bridge may belong to a second router on this host.
                 let joined = link.bridge.as_deref();
                 let is_elsewhere = joined.is_some_and(|joined| joined != bridge.as_str());
                 fixed.contains(name) || (name.starts_with(HOST_VETH_PREFIX) && !is_elsewhere)

@@ -35,12 +35,13 @@ pub struct ContainerLink {
     pub routes: Vec<ContainerRoute>,
     /// Whether hairpin mode is enabled on the bridge port.
     pub hairpin: bool,
-    /// Whether the spoof check allows only one IPv4 address and the MAC address derived from it. A
-    /// router that has lost its state can rebuild this kind of spoof check from the host veth's MAC
-    /// address.
+    /// Whether the spoof check (the nftables rules on the container's source addresses) allows only
+    /// one IPv4 address and the MAC address derived from it. A router that has lost its state can
+    /// rebuild this kind of spoof check from the host veth's MAC address.
     pub plain_spoof_check: bool,
     /// When the addresses were leased, in milliseconds since the Unix epoch. The alias of the host
-    /// veth keeps this for a router that loses its state.
+    /// veth keeps this for a router that loses its state, because the older lease wins an address
+    /// conflict.
     pub leased_at: u64,
 }
 
@@ -73,7 +74,8 @@ pub struct AttachedLink {
 }
 
 impl ContainerLink {
-    /// Returns the MAC address of the host veth, or `None` if the container has no IPv4 address.
+    /// Returns the MAC address of the host veth, or `None` unless the container's first address is
+    /// an IPv4 address.
     pub fn host_mac(&self) -> Option<MacAddr> {
         let IpAddr::V4(address) = self.addresses.first()?.addr() else {
             return None;

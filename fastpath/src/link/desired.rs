@@ -30,7 +30,7 @@ pub struct Desired {
     pub bridge: BridgeName,
     /// The MAC address of the bridge.
     pub mac: MacAddr,
-    /// The MTU of the bridge and its uplinks, in bytes.
+    /// The MTU of the bridge and its uplinks (the sleeve and VXLAN ports), in bytes.
     pub mtu: u32,
     /// The host's own addresses on the bridge: the one from `weft expose`, and that of the DNS
     /// server.
@@ -39,8 +39,9 @@ pub struct Desired {
     pub ranges: BTreeSet<IpNet>,
     /// Whether bridged packets between containers traverse netfilter.
     pub netfilter: bool,
-    /// Whether this host's containers use an egress VIP. If so, replies from external networks
-    /// arrive on the bridge, forwarded by the host that owns the VIP.
+    /// Whether this host's containers use an egress VIP, or other hosts announce routed subnets. If
+    /// so, packets with external source addresses arrive on the bridge, forwarded by the VIP's
+    /// owner or the announcer, and strict `rp_filter` would drop them.
     pub has_egress: bool,
     /// Whether to enable `route_localnet`, for ports that are published on 127.0.0.1. False leaves
     /// the sysctl unchanged, because the CNI plugin `portmap` may need it.

@@ -1,8 +1,8 @@
 //! The FDB and neighbour entries that forward frames to containers on other hosts.
 //!
-//! The router describes each peer as a [`Remote`], including the uplink to use, and the entries are
-//! derived from that. The uplinks do not learn, so this host can change the datapath to a peer
-//! without coordination.
+//! The router describes each peer as a [`Remote`], including the uplink to use (the bridge port
+//! towards it: a VXLAN device or the sleeve port), and the entries are derived from that. The
+//! uplinks do not learn, so this host can change the datapath to a peer without coordination.
 //!
 //! | for each | bridge FDB | VXLAN FDB |
 //! |---|---|---|
@@ -60,7 +60,7 @@ pub struct Hop {
 pub struct Remote {
     /// The peer's address on the underlay.
     pub address: IpAddr,
-    /// Another address of the peer from which its VXLAN packets are accepted.
+    /// The source address of the peer's VXLAN packets, if it is not `address`. Both are accepted.
     pub source: Option<IpAddr>,
     /// The UDP port of the peer's VXLAN device.
     pub port: u16,
@@ -186,6 +186,7 @@ impl Entry {
     /// Whether the entry is dynamic, so that it ages out unless it is refreshed.
     pub fn ages(&self) -> bool {
         match self {
+            // The entries for a peer's VXLAN device carry the probes, and are static.
             Self::Host { mac, .. } | Self::Port { mac, .. } => !mac.is_vxlan(),
             Self::Flood { .. } | Self::Neighbour { .. } => false,
         }
@@ -258,6 +259,7 @@ impl Fdb {
         let device = MacAddr::vxlan_of(id.0);
         let our_device = own.and_then(MacAddr::vxlan_beside_bridge);
         // Probes go to this MAC address. It has only 32 bits of the peer name, so it may collide.
+        // The first user then keeps it.
         let is_taken = our_device == Some(device) || self.ports.contains_key(&device);
         if remote.allows_fastpath && socket.is_some() && !is_taken {
             self.forward_to(device, socket);

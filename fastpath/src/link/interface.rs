@@ -61,7 +61,7 @@ impl fmt::Display for Kind {
     }
 }
 
-/// Which program created an interface.
+/// Which program created an interface, judged by its alias and its link group (see `names.rs`).
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Owner {
     /// Another program. Weft never changes the interface.
@@ -154,8 +154,9 @@ impl Flag {
         )
     }
 
-    /// Returns the flags of an uplink. Uplinks are isolated from each other and have learning
-    /// disabled.
+    /// Returns the flags of an uplink: a bridge port towards other hosts. Uplinks are isolated from
+    /// each other, so that a flooded frame cannot loop between hosts. They do not learn, because
+    /// their FDB entries come from gossip.
     pub(crate) fn of_uplink() -> BTreeMap<Self, bool> {
         BTreeMap::from([
             (Self::Grouped, true),

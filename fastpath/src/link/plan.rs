@@ -64,9 +64,10 @@ pub(crate) fn link_changes(
     actual: Actual,
 ) -> Result<(Vec<Change>, Actual), Error> {
     let bridge = &desired.bridge;
-    let fixed = [bridge.to_string(), bridge.sleeve_port(), bridge.capture()];
+    // Only a conflict over these names is fatal. Without a VXLAN device, sleeve still works.
+    let required = [bridge.to_string(), bridge.sleeve_port(), bridge.capture()];
     for (name, link) in desired.links() {
-        if fixed.contains(&name) {
+        if required.contains(&name) {
             check(&name, &link, &actual)?;
         }
     }
@@ -236,8 +237,8 @@ impl Planner {
         }
     }
 
-    /// Deletes container links on our bridge that never got an alias because the router crashed.
-    /// Without the alias, their container cannot be identified.
+    /// Deletes container links on our bridge that never got an alias (see `names.rs`) because the
+    /// router crashed. Without the alias, their container cannot be identified.
     fn clear_unfinished(&mut self, desired: &Desired) {
         let wanted: BTreeSet<String> = desired.links().into_iter().map(|(name, _)| name).collect();
         let unfinished = |name: &String, link: &Link| {

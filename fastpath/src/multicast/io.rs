@@ -1,4 +1,5 @@
-//! The packet sockets that receive reports on the bridge, and send queries to single containers.
+//! The packet sockets that receive IGMP and MLD reports on the bridge, and send queries to single
+//! containers.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -120,16 +121,16 @@ impl ReportSocket {
         Ok(received_and_dropped[4..] != [0; 4])
     }
 
-    /// Asks one container for its groups. The queries bypass the bridge, so no other querier sees
-    /// them and steps back.
+    /// Asks one container for its groups. The queries bypass the bridge, so they cannot win the
+    /// querier election and silence a real multicast router.
     ///
     /// # Errors
     /// Fails if the host veth does not exist or is down.
     pub fn query(&self, host_veth: &str) -> io::Result<()> {
         let ifindex = sys::index(self.queries.as_fd(), host_veth)?;
         sys::bind_packet(self.queries.as_fd(), ifindex, 0)?;
-        // Binding to an interface that is down leaves an error, which the next frame for another
-        // interface would get.
+        // Binding to an interface that is down sets `SO_ERROR`. Reading clears it, or it would fail
+        // a later send on another interface.
         nix::sys::socket::getsockopt(&self.queries, sockopt::SocketError)?;
         for frame in [igmp_query(self.mac), mld_query(self.mac)] {
             send(self.queries.as_raw_fd(), &frame, MsgFlags::MSG_DONTWAIT)?;
@@ -137,8 +138,8 @@ impl ReportSocket {
         Ok(())
     }
 
-    /// Returns what the host itself would answer to a query on the bridge, whatever its firewall
-    /// says.
+    /// Returns what the host itself would answer to a query on the bridge. This reads `/proc`,
+    /// because the host's firewall may drop a real query or its answer.
     ///
     /// # Errors
     /// Fails if `/proc` cannot be read.

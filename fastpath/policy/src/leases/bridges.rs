@@ -1,4 +1,5 @@
-//! Makes the rules that match a node match its bridge addresses too.
+//! Makes the rules that match a node match its bridge addresses too. A node reaches pods from its
+//! address on the Weft bridge, which its Node object does not list.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -11,7 +12,8 @@ use crate::model::{Group, Peers, Policies, Policy};
 struct NodeAddresses {
     /// Those in its Node object.
     own: BTreeSet<IpAddr>,
-    /// Its bridge addresses, each with the index of an endpoint that has no other address.
+    /// Its bridge addresses, each with the index of an endpoint that has no other address. Groups
+    /// hold only endpoints, so this lets a group contain one address of the node.
     bridge: Vec<(IpAddr, u32)>,
 }
 
@@ -46,8 +48,9 @@ pub(super) fn add(
     extend_blocks(policies, &all);
 }
 
-/// Makes every IP block treat the bridge addresses of a node as it treats the node. Those that it
-/// gains form a group, so that the kernel has them once, however many rules name that block.
+/// Makes every IP block treat the bridge addresses of a node as it treats the node. The addresses
+/// that a block gains form a group, so that the kernel has them once, however many rules name that
+/// block.
 fn extend_blocks(policies: &mut Policies, nodes: &[NodeAddresses]) {
     let mut extended = BTreeMap::new();
     let groups = &mut policies.groups;

@@ -111,8 +111,8 @@ fn check_peer(peer: &Field<'_>) -> Result<(), Invalid> {
         "needs a podSelector, a namespaceSelector or an ipBlock; an empty selector is written {}",
     )?;
     check_selector(&pods)?;
-    // Kubernetes accepts any key here. But no namespace can ever have another label, so the
-    // selector would match none of them, or all.
+    // Kubernetes accepts any key here. But outside Kubernetes a namespace has only its name label,
+    // so the selector would match none of them, or all.
     let keys = check_selector(&namespaces)?;
     match keys.into_iter().find(|key| *key != NAMESPACE_LABEL) {
         Some(key) => Err(namespaces.invalid(format!(

@@ -1,5 +1,5 @@
-//! Resolves `ClusterNetworkPolicy` objects. They have no budget, because only cluster
-//! administrators can write them.
+//! Resolves `ClusterNetworkPolicy` objects. They have no work limit (`budget.rs`), because only
+//! cluster administrators can write them.
 //!
 //! Invalid rules fail closed, as the specification requires: an `Accept` rule matches nothing, and
 //! any other rule denies everything.
@@ -172,7 +172,8 @@ fn read(reader: &mut Reader<'_, '_>) -> (u32, Policy) {
 }
 
 /// Parses the rules of one direction; `None` if there are none. Unless the rest of the policy was
-/// `understood`, only its deny rules are kept.
+/// `understood`, only its deny rules are kept: with a guessed tier, priority or subject, the others
+/// could allow more than was meant.
 fn cluster_rules(
     reader: &mut Reader<'_, '_>,
     direction: Direction,

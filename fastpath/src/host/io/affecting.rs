@@ -10,7 +10,8 @@ use crate::host::routes::HostRoute;
 use crate::io::netlink::Kernel;
 use crate::io::routes::{destination, device, dump_matching};
 
-/// Reads the routes that can affect packets for containers, from all tables except `local`.
+/// Reads the routes that can affect packets for containers, from all tables except `local`. Weft's
+/// own routes for the container ranges are left out, or they would be reported as overlaps.
 pub(super) async fn affecting(kernel: &Kernel, needs: &Needs) -> Result<Vec<HostRoute>, Error> {
     let matters =
         |route: &RouteMessage| destination(route).is_some_and(|net| needs.is_affected_by(net));

@@ -58,9 +58,9 @@ impl Inspector<'_> {
         })
     }
 
-    /// Returns the MTU in bytes that each link has inside its container. The kernel reads a link by
-    /// the ID of its namespace (nsid), but changes it only for a socket in that namespace, which
-    /// the router does not keep.
+    /// Returns the MTU in bytes that each link has inside its container. The router can read this
+    /// MTU by the ID of the namespace (nsid), but cannot correct it: that takes a socket in the
+    /// namespace, which it has only during an attach.
     ///
     /// # Errors
     /// Fails if a netlink request fails or times out. Containers that have just exited are skipped.

@@ -9,7 +9,8 @@ use netlink_sys::protocols::NETLINK_ROUTE;
 use crate::host::capacity::Reading;
 
 /// Reads the size limit and the overflow counter of a neighbour table. Only the first message of
-/// the netlink dump is read, because the rest holds per-interface parameters.
+/// the netlink dump is read, because the rest holds per-interface parameters. Any failure yields
+/// `None`, and the periodic check skips that sample.
 pub(super) fn read_table(family: AddressFamily) -> Option<Reading> {
     let mut query = NeighbourTableMessage::default();
     query.header.family = family;

@@ -6,7 +6,10 @@
 //! unreachable <range> metric <ours + 1>                  outlasts the bridge and the router
 //! ```
 //!
-//! They are in the main table, because a single routing rule slows every lookup of the host down.
+//! A range is a prefix from which containers get their addresses. The second route is for a host
+//! without an address in it: `rp_filter` would drop the containers' DNS queries if no route led
+//! back to them. All are in the main table, because a single routing rule slows every lookup of the
+//! host down.
 
 use std::collections::BTreeSet;
 
@@ -26,7 +29,8 @@ use crate::names::BridgeName;
 use crate::pipeline::{BRIDGE_BITS, route_marks_of};
 use crate::vip::io::routes::family;
 
-/// Whether this is one of the routes with our metric.
+/// Whether `add` wrote this route for `bridge`. The upper 16 bits of the metric tell, because the
+/// route protocol cannot (see `route`).
 pub(super) fn is_ours(route: &RouteMessage, bridge: &BridgeName) -> bool {
     route.attributes.iter().any(|attribute| {
         let RouteAttribute::Priority(metric) = attribute else {

@@ -34,7 +34,8 @@ const INTERNAL: [&str; 15] = [
 ];
 /// The names of VPNs whose interfaces look like Ethernet.
 const ETHERNET_TUNNELS: [&str; 2] = ["tap", "zt"];
-/// WireGuard's MTU, in bytes. The NICs of clouds have more: 1442 on OpenStack, 1460 at Google.
+/// A link with at most this MTU counts as a tunnel. It is WireGuard's, in bytes. The NICs of clouds
+/// have more: 1442 on OpenStack, 1460 at Google.
 const TUNNEL_MTU: u32 = 1420;
 
 impl Inspector<'_> {
@@ -61,6 +62,8 @@ impl Inspector<'_> {
                 continue;
             };
             // A further address in a network is often a VIP, which may move to another host.
+            // Shorter prefixes go first, so that a /32 is skipped in favour of the address whose
+            // network contains it.
             addresses.sort_by_key(IpNet::prefix_len);
             let first = found.len();
             for address in addresses {

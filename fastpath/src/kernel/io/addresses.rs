@@ -7,8 +7,8 @@
 //! each change.
 //!
 //! A socket filter drops the notifications for the thousands of FDB entries that the router writes
-//! itself. The filter matches on the ifindex of the uplinks, so it is reinstalled when an uplink
-//! has been recreated.
+//! itself. The filter matches on the ifindex of the uplinks (the VXLAN and sleeve ports), so it is
+//! reinstalled when an uplink has been recreated.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;

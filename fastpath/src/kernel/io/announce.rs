@@ -1,4 +1,7 @@
 //! Announces MAC addresses to containers, by gratuitous ARP.
+//!
+//! While policies are enforced, a container's packets are dropped until it has a *permit* (see
+//! `policy/permits.rs`). `granted` below are the nftables changes that have just added permits.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
@@ -52,7 +55,8 @@ impl Fastpath {
     }
 
     /// Announces the host's address on Docker's gateway bridge to the containers that the `granted`
-    /// changes admit there. Their first packets may be waiting for it.
+    /// changes admit there. Their first packets may still be queued for ARP resolution of that
+    /// address.
     pub fn announce_gateway(granted: &[TableChange], rules: &HostRules) {
         let opened = rules
             .gateway_checks

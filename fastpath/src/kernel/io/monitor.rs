@@ -85,8 +85,8 @@ pub struct Monitor {
     notifications: BTreeSet<KernelNotification>,
     /// The function that parses a netlink message into a notification.
     read: fn(&[u8]) -> Option<KernelNotification>,
-    /// Whether the deletion of an nftables table is reported at once, because a filter may be
-    /// missing.
+    /// Whether the deletion of an nftables table is reported without waiting for `COLLECT`, because
+    /// traffic may pass unfiltered until the reconciler restores the table.
     watches_tables: bool,
 }
 
@@ -131,7 +131,8 @@ impl Monitor {
             .socket_mut()
             .bind(&SocketAddr::new(0, groups))
             .map_err(opening)?;
-        // With the default buffer, notifications are merely lost sooner.
+        // This fails in a user namespace. The default buffer only overflows sooner, which is
+        // reported as `Lost`.
         let _ = setsockopt(socket.socket_ref(), sockopt::RcvBufForce, &RECEIVE_BUFFER);
         Ok(Self {
             socket,

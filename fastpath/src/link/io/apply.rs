@@ -127,7 +127,8 @@ async fn execute(kernel: &Kernel, change: &Change) -> Result<(), Error> {
         Change::Mark { mark, .. } => set(named(link).alias(mark.to_string()).build()).await,
         Change::SetMac { to, .. } => {
             // Enable unsolicited neighbour advertisements. Without them, IPv6 neighbours keep using
-            // the old MAC address for up to half a minute.
+            // the old MAC address for up to half a minute. That delay is the only harm, so a
+            // failure is ignored.
             let _ = settings::write(kernel, &format!("net/ipv6/conf/{link}/ndisc_notify"), 1).await;
             set(named(link).address(to.octets().to_vec()).build()).await
         }

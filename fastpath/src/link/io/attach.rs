@@ -173,6 +173,7 @@ impl Pair<'_> {
         let host = self.host;
         let link = self.link;
         let host_veth = &self.host_veth;
+        // `near` is the host's end of the pair, and `far` the container's.
         let Some(near) = before.seen.get(host_veth) else {
             return Ok(false);
         };
@@ -400,7 +401,8 @@ fn bridge_index(observed: &Observed, bridge: &BridgeName) -> Result<u32, Error> 
 
 /// Waits until a bridge port is in the forwarding state, and returns its link message, or `None` if
 /// it does not exist. The port enters that state when the kernel notices that both ends are up,
-/// usually within a millisecond. Frames sent before then are lost, including gratuitous ARP.
+/// usually within a millisecond. Frames sent before then are lost, including gratuitous ARP. After
+/// about a second, the link is returned even if it does not forward.
 pub(crate) async fn wait_until_forwarding(
     kernel: &Kernel,
     port: &str,
@@ -450,7 +452,8 @@ fn set_up(name: &str) -> Step {
     Step::new(inner(name), "set up", (message, 0))
 }
 
-/// Returns the steps that add all routes, the default ones last.
+/// Returns the steps that add all routes. The default ones come last, because their gateway may be
+/// reachable only by one of the others.
 async fn route_steps(
     inside: &Kernel,
     link: &ContainerLink,
@@ -535,7 +538,8 @@ async fn announce(inside: &Kernel, link: &ContainerLink) -> Result<(), Error> {
         request.execute(),
     )
     .await?;
-    // The request has also flushed the neighbour entries of the interface.
+    // The request has also flushed the neighbour entries of the interface, so ours must be created
+    // after every announcement.
     if let Err(error) = exempt_next_hops(inside, link).await {
         tracing::debug!(id = link.id, %error, "the container's next hops count against gc_thresh3");
     }
@@ -574,9 +578,9 @@ async fn exempt_next_hops(inside: &Kernel, link: &ContainerLink) -> Result<(), E
     Ok(())
 }
 
-/// Waits until no packet of the container is queued for ARP or NDP, because [`announce`] would
-/// discard it. Returns `false` if that takes longer than the kernel needs to give up on a
-/// neighbour.
+/// Waits for `REPEAT_AFTER`, and then until no packet of the container is queued for ARP or NDP,
+/// because [`announce`] would discard it. Returns `false` if that takes longer than the kernel
+/// needs to give up on a neighbour.
 async fn wait_for_resolution(inside: &Kernel) -> bool {
     const ATTEMPTS: usize = 5;
     for _ in 0..ATTEMPTS {

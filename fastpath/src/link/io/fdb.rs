@@ -172,7 +172,8 @@ impl KernelEntries {
     }
 
     /// Drops the writes that would take an address from the local port on which the bridge has
-    /// learned it.
+    /// learned it. The container has probably just moved here, and the peer's announcement is
+    /// outdated.
     pub(crate) async fn spare_learned(&self, writes: &mut Vec<Entry>) -> Result<(), Error> {
         let mac = |entry: &Entry| {
             if let Entry::Port { mac, .. } = entry {
@@ -214,9 +215,9 @@ impl KernelEntries {
         learned(&self.bridge, &observed)
     }
 
-    /// Removes the ARP entries that the host itself has resolved to one of `macs` on the bridge.
-    /// Proxy ARP uses them like ours, however stale they are, and the kernel verifies an entry only
-    /// when the host sends to it.
+    /// Removes the dynamic ARP entries of the bridge that point to one of `macs`: endpoints that
+    /// may change their IP addresses. The bridge's proxy ARP would keep answering from a stale
+    /// entry, because the kernel verifies an entry only when the host itself sends to it.
     ///
     /// # Errors
     /// Fails if a netlink request fails or times out.
@@ -386,8 +387,9 @@ pub(super) fn read(bridge: &BridgeName, observed: &Observed) -> Result<Fdb, Erro
         }
         for row in table(&name, index, vxlan_port)? {
             let entry = row.entry(port);
-            // A port learns for a moment when it joins the bridge. Such an entry does not count as
-            // a static one.
+            // An uplink learns between joining the bridge and having learning disabled. If it has
+            // learned an address that needs a static entry, omit the row, so that the plan writes
+            // it.
             let is_learned = row.dynamic && row.host.is_none() && !entry.ages();
             if !is_learned {
                 fdb.insert(entry);

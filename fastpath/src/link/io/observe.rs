@@ -56,7 +56,8 @@ pub(crate) struct Seen {
 }
 
 /// Reads the full actual state. If every MAC address in `wanted` already has an FDB entry on an
-/// uplink, the addresses learned on local ports are not needed and are not read.
+/// uplink, the addresses learned on local ports are not read: the planner needs them only to tell
+/// whether a missing address has moved here, and they cost one FDB dump per port.
 pub(crate) async fn observe(
     kernel: &Kernel,
     bridge: &BridgeName,
@@ -167,12 +168,12 @@ pub(super) async fn marked(kernel: &Kernel, index: u32) -> Result<BTreeSet<IpNet
 /// `IFA_PROTO` have no marks, so every address counts as Weft's, except kernel-generated IPv6
 /// link-local addresses (those without `IFA_F_NODAD`).
 pub(crate) fn is_our_address(message: &AddressMessage) -> bool {
-    let unmarked = !release().is_some_and(|release| release.marks_addresses());
+    let lacks_ifa_proto = !release().is_some_and(|release| release.marks_addresses());
     match address_of(message) {
-        Some(IpNet::V6(net)) if unmarked && net.addr().is_unicast_link_local() => {
+        Some(IpNet::V6(net)) if lacks_ifa_proto && net.addr().is_unicast_link_local() => {
             skips_dad(message)
         }
-        _ => unmarked || is_marked(message),
+        _ => lacks_ifa_proto || is_marked(message),
     }
 }
 

@@ -1,8 +1,9 @@
 //! Reads and sets the transmit offloads (checksum and segmentation) of a device.
 //!
-//! Only the sleeve port is changed. Containers keep their offloads, because they would otherwise
-//! lose two thirds of their throughput, even on one host. Features are set by name, because the
-//! legacy per-offload ioctls do not cover the newer ones (UDP, SCTP, tunnels).
+//! Only the sleeve port is changed: the bridge port whose frames the router reads in user space.
+//! Containers keep their offloads, because they would otherwise lose two thirds of their
+//! throughput, even on one host. Features are set by name, because the legacy per-offload ioctls do
+//! not cover the newer ones (UDP, SCTP, tunnels).
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -44,7 +45,7 @@ fn wanted(names: &[String], features: &sys::Features, on: bool) -> Vec<(usize, b
 
 /// Reads the offload state of a device. Returns `Some(true)` if exactly the [`SUPPORTED`] offloads
 /// are on, and `Some(false)` if all offloads are off. Returns `None` for any other combination, or
-/// on error.
+/// on error, which makes the planner set the offloads again.
 pub(super) fn read(socket: BorrowedFd<'_>, device: &str) -> Option<bool> {
     let names = sys::feature_names(socket, device).ok()?;
     let features = sys::features(socket, device, names.len()).ok()?;
