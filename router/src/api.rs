@@ -12,7 +12,7 @@ use weft_api::{ApiError, Request, Response};
 
 /// The longest time between two attempts to complete a pending API call.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// The maximum number of pending calls.
+/// The maximum number of pending calls. Beyond it, a call that would have to wait fails at once.
 pub(crate) const CALL_LIMIT: usize = 4096;
 
 /// Identifies a call to the local API. The daemon assigns the IDs.
@@ -27,7 +27,7 @@ pub(crate) fn done() -> Response {
     Response::Done(Vec::new())
 }
 
-/// Why an attempt did not complete a call.
+/// Why an attempt did not complete a call. The node retries only `NotYet` and `IpamNotReady`.
 #[derive(Debug)]
 pub(crate) enum Failure {
     /// A retry may succeed. The text says what the call is waiting for.

@@ -72,12 +72,13 @@ pub struct Config {
     pub route_masquerade: bool,
     /// The IPAM range; `None` disables IPAM.
     pub range: Option<Ipv4Net>,
-    /// The range whose saved ring `range` may replace.
+    /// The previous IPAM range, which the administrator names to confirm that its saved allocations
+    /// may be discarded. `daemon/refusal.rs` checks it.
     pub former_range: Option<Ipv4Net>,
     /// How container IPv6 addresses are derived from IPv4 addresses; `None` disables IPv6 for
     /// containers.
     pub ipv6: Option<Ipv6Addresses>,
-    /// How many routers found a cluster.
+    /// How many routers vote in the election that creates a new cluster.
     pub init: Init,
     /// How long this router may be unreachable before its peers remove it; `None` disables
     /// automatic removal.
@@ -132,7 +133,8 @@ pub struct Config {
 }
 
 impl Config {
-    /// Returns the cluster's keys.
+    /// Returns the cluster's keys or, without a secret, the well-known key that admits every
+    /// router.
     pub fn keyring(&self) -> Keyring {
         self.secret.unwrap_or(Keyring::OPEN)
     }

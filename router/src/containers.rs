@@ -6,6 +6,10 @@
 //!                                           │ failed
 //!                                           └──► remove the link, release the addresses, reply
 //! ```
+//!
+//! An *attachment* is one container interface. A *lease* is an address in use, dated and listed in
+//! this router's gossip record. If two hosts list the same address, the younger lease *loses*
+//! (`containers/leases.rs`). The *bridge address* is the host's own address in the overlay.
 
 pub(crate) mod arguments;
 pub mod attachments;
@@ -70,8 +74,8 @@ pub(crate) struct Changes {
     /// Whether any container state changed, so that the state file, the kernel, the policies and
     /// this router's gossip record must be updated.
     pub(crate) any: bool,
-    /// Whether a container has begun or ceased to serve, which concerns only this router's record
-    /// and the VIPs.
+    /// Whether a container has become able or unable to take clients (`containers/serving.rs`),
+    /// which concerns only this router's record and the VIPs.
     pub(crate) serving: bool,
     /// Attachments that were connected and are now removed.
     pub(crate) ended: Vec<Attachment>,
@@ -101,7 +105,8 @@ pub(crate) struct Containers {
     connecting: BTreeMap<CallId, (LinkKey, Response)>,
     clock: WallClock,
     duplicates: Duplicates,
-    /// The host veths of the containers that have no permit.
+    /// The host veths of the containers whose ports stay closed until their identity and their
+    /// policies are known (`policy/permits.rs`).
     closed: BTreeSet<String>,
     /// The bridge addresses that have lost against another lease, each with the wait after which it
     /// is given up.
@@ -112,7 +117,8 @@ pub(crate) struct Containers {
     /// The earliest time to look for a new bridge address again, after the range was found to be
     /// full.
     retry_replacement_at: Option<Instant>,
-    /// The listed addresses for which the state file is the only evidence.
+    /// The leases that were read from the state file, which may be an old copy. `recover_leases`
+    /// checks them against the record that the peers have kept of the previous run.
     unconfirmed: BTreeSet<Ipv4Addr>,
     /// Whether the links that existed at the start have been compared with the attachments.
     has_seen_links: bool,
@@ -159,6 +165,7 @@ impl Containers {
             host,
             is_encrypted,
             connecting: BTreeMap::new(),
+            // A placeholder: the daemon calls `set_clock` before any lease is dated.
             clock: WallClock {
                 unix_time: Duration::ZERO,
                 read_at: now,
@@ -281,7 +288,8 @@ impl Containers {
             self.edit_host(|host| host.get_address_in_range(addresses, &settings, now))?;
         }
 
-        // This is read before known or default names are filled in.
+        // Only names or labels that the call itself gives renew `named_at`, so this is read before
+        // saved or default names are filled in.
         let has_identity =
             !request.attachment.names.is_empty() || !request.attachment.labels.is_empty();
         if let Some(known) = self.attachments.get(&key) {
@@ -366,7 +374,8 @@ impl Containers {
         }
 
         attachment.is_connected = true;
-        // A new link is up, even if its address has lost in the meantime.
+        // The reconciler creates every link up. If the address has turned out to be a duplicate in
+        // the meantime, another update must take the port down.
         self.changes.any |= !attachment.conflicts.is_empty();
         tracing::info!(
             id = key.id,
@@ -415,7 +424,8 @@ impl Containers {
         }
     }
 
-    /// Returns the firewall rules for this host.
+    /// Returns the firewall rules for this host. `others` are the containers' non-Weft interfaces,
+    /// and `proxied` the ports at which `docker-proxy` listens.
     pub(crate) fn firewall(
         &self,
         others: &SecondaryInterfaces,
@@ -492,8 +502,8 @@ impl Containers {
         Some((port.host_veth.clone(), SpoofCheck { mac, addresses }))
     }
 
-    /// Whether containers get no external access through this host. Pods without `ipMasq` have it,
-    /// with their own addresses.
+    /// Whether containers get no external access through this host. Any pod rules that out: one
+    /// without `ipMasq` does not set `outward`, but still has external access, without NAT.
     pub(crate) fn are_confined(&self) -> bool {
         !self.host.outward && self.iter().all(|attachment| attachment.pod.is_none())
     }
@@ -651,8 +661,9 @@ impl Containers {
             if attachment.names == *names && attachment.labels == *labels {
                 continue;
             }
-            // Names alone do not identify an adopted container, which may have addresses that the
-            // kernel does not show.
+            // An adopted container was found running after the state was lost, and may have
+            // addresses that the kernel does not show. It stays undated, so that
+            // `containers/recovery.rs` can still restore them.
             if !attachment.is_adopted() {
                 attachment.mark_named(self.clock.at(now));
             }

@@ -89,8 +89,9 @@ const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(30);
 /// `source`.
 ///
 /// # Errors
-/// If the router cannot start, which leaves the host unchanged, or if one of its threads dies. A
-/// refusal is a [`ConfigError`](crate::config::ConfigError); see [`check`].
+/// If the router cannot start, which leaves the host unchanged, or if one of its threads dies. An
+/// error that only an administrator can fix is a [`ConfigError`](crate::config::ConfigError); see
+/// [`check`].
 pub fn run(config: Config, source: ConfigSource) -> anyhow::Result<()> {
     let mut paths = vec![config.state_dir.as_path(), config.socket.as_path()];
     paths.extend(source.files.iter().map(|file| file.as_path()));
@@ -413,8 +414,8 @@ impl Daemon {
     /// sockets once the last messages and responses are sent.
     async fn end(mut self, reason: &StopReason, bridge: &InterfaceName) {
         if let StopReason::TornDown(call, errors) = reason {
-            // The heir reuses this host's addresses, so there is no tombstone while a container may
-            // be connected.
+            // The tombstone lets another router reuse this host's addresses. It is withheld after a
+            // failed teardown, because a container may still be connected.
             if errors.is_empty() {
                 self.send_tombstone();
             }
@@ -763,7 +764,8 @@ impl Parts {
             sleeve::resume(&mut node, data, &mut events).await?;
         }
 
-        // In a large cluster, the dump and the indexes take most of a start, so they overlap.
+        // In a large cluster, most of a start goes into dumping the kernel's FDB and neighbour
+        // entries and into indexing the records in `Node::start`, so the two run concurrently.
         let mut dump = resources.fastpath.entries.dump().await?;
         let (local, remotes) = node.start(clock::now());
         let remotes = Remotes::new(remotes, local.links.mac);
@@ -774,6 +776,8 @@ impl Parts {
             listen: config.listen,
             vni: config.fastpath.then_some(config.vni.get()),
             local,
+            // Entries of the previous run that no known record explains. They stay until gossip has
+            // caught up.
             inherited: found.without(remotes.entries()),
             remotes,
             native: native(config, me, resources.fastpath.native.neighbours()),

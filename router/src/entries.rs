@@ -1,5 +1,8 @@
 //! What people read about cluster entries of any kind: their names, the log of their changes, and
 //! their conflicts.
+//!
+//! Cluster entries are the signed, last-writer-wins map of cluster-wide configuration. A *conflict*
+//! is a concurrent write that has lost. Only an *admin*, a host with the cluster secret, can sign.
 
 pub mod kinds;
 

@@ -150,7 +150,8 @@ impl Node {
         // The result is the whole desired state, so it includes these incremental updates.
         self.outputs
             .retain(|output| !matches!(output, Output::KernelUpdate(_)));
-        // The caller applies the result before it handles a timer.
+        // Probes wait until the kernel has the entries for their peer. They can be released
+        // already, because the caller applies the result before it handles a timer.
         self.peers
             .network
             .forwarding
@@ -294,7 +295,8 @@ impl Node {
         reason = "`Calls` looks at every other kind of request"
     )]
     fn execute(&mut self, call: &Call, now: Instant) -> Attempt {
-        // A removed host must not allocate, because its heir gives out the same addresses.
+        // A removed host must not allocate, because another router has taken over its part of the
+        // range.
         if call.takes_an_address() && self.peers.network.mesh.is_locked_out() {
             let text = "this host was removed from the cluster; see `weft status`";
             return Err(ApiError::failed(text).into());
@@ -351,8 +353,8 @@ impl Node {
                 // The attach tries the bridge and the disk again, and fails with their own error.
                 Blocker::Problem(_) | Blocker::Bridge => {}
                 Blocker::Policies(wait) => {
-                    // A router without a ring names the peers that it waits for, and may have to
-                    // start an election.
+                    // If there is no IPAM ring yet, `prime` may start the election that creates it.
+                    // Its error is also the more useful one: it names the missing peers.
                     if let Some(allocator) = &mut self.peers.addresses.allocator {
                         allocator.prime(now)?;
                     }
@@ -592,7 +594,8 @@ impl Node {
         self.request_writes(now);
     }
 
-    /// Queues the writes of the journal of pods, and that of the state if it is due.
+    /// Queues the writes to the journal of other nodes' pods (`policy/journal.rs`), and a write of
+    /// the state file if one is due.
     fn request_writes(&mut self, now: Instant) {
         for write in self.local.policies.take_journal() {
             self.outputs.push_back(Output::SavePods(write));
@@ -606,8 +609,9 @@ impl Node {
         }
     }
 
-    /// Recomputes names and policies. Returns whether a permit, the first route or a VIP needs
-    /// another pass.
+    /// Recomputes names and policies. Returns whether another pass is needed, because a container's
+    /// port was opened or closed, the host has gained its first subnet route or lost its last, or a
+    /// VIP election has new input.
     fn update_names_and_rules(&mut self) -> bool {
         let had_routes = self.local.has_routes();
         let changed = self.peers.network.distribute(&mut self.updates);
@@ -626,7 +630,7 @@ impl Node {
     ///
     /// Four results require another pass: the allocator gained addresses, which unblocks waiting
     /// calls; a VIP election gave the host an address; our record changed, so the mesh has messages
-    /// to send; or a permit changed.
+    /// to send; or `update_names_and_rules` changed an input of an earlier step.
     fn pass(&mut self, now: Instant) -> bool {
         let changes = self.peers.network.advance(now);
         self.take_peer_outputs();

@@ -7,6 +7,12 @@
 //!                                   ▼
 //!                            `SubnetRoutes` ──► reconciler
 //! ```
+//!
+//! An *announcer* is a router that lists a subnet in its record. The announcement is *admitted* if
+//! it passes `routes/admission.rs`, and comes from an admin or has an admin's approval. The subnet
+//! is then *known*, and saved, until it is withdrawn: while it has no announcer, its packets are
+//! dropped instead of leaving unencrypted by the default route. The *plan* is the desired kernel
+//! state.
 
 mod admission;
 pub mod entries;
@@ -46,13 +52,15 @@ struct Distance {
     is_down: bool,
     reach: Reach,
     is_remote: bool,
-    /// A lower RTT is no reason to leave an announcer, which has the state of masqueraded
-    /// connections.
+    /// Whether this is not the current announcer. It ranks before the RTT, because a switch would
+    /// break the connections that the current one masquerades.
     is_unused: bool,
     round_trip: Duration,
 }
 
 impl Distance {
+    /// Leaves placeholders in `reach` and `is_unused`, which depend on the subnet. `Routes::choose`
+    /// sets them.
     fn to(peer: PeerName, network: &Network) -> Self {
         let is_remote = peer != network.mesh.name();
         let path = network.forwarding.datapaths.peer(peer);
@@ -396,7 +404,8 @@ impl Routes {
             let is_withdrawn = withdrawn.contains(&(last.peer, subnet))
                 || (has_restarted && self.reach(last.peer, &subnet).is_none())
                 || admission::check(subnet, ranges).is_err();
-            // A successor in the same site goes before any other site.
+            // If another host of the same site announces the subnet, keep the entry, so that
+            // `choose` stays with that site.
             if is_withdrawn
                 && !self
                     .announcers(&subnet, mesh)
@@ -490,7 +499,9 @@ impl Routes {
         }
     }
 
-    /// Whether the network of this site leads to a known subnet without an announcer.
+    /// Whether the underlay of this site reaches a known subnet without the overlay. That is
+    /// assumed if the site's announcers have only their default route to it, or if this router's
+    /// gossip session with one of them goes to an address in the subnet.
     fn is_served(&self, subnet: &IpNet, mesh: &Mesh) -> bool {
         let site = &mesh.own_record().site;
         if self.saved.known[subnet].site != *site {
@@ -583,7 +594,8 @@ impl Routes {
                 .map(|(peer, addresses)| (bridge_mac(peer), addresses))
                 .collect(),
             ranges,
-            // A member could claim any address, and so take it out of the overlay.
+            // These addresses bypass the overlay. Only our own and those of admins count, because
+            // any other member could advertise an address in order to divert its traffic.
             neighbours: site_addresses(mesh, &in_other_sites, |peer| {
                 peer == me || mesh.is_admin(peer)
             }),
@@ -697,8 +709,8 @@ fn is_uniform(settings: &Settings) -> bool {
     matches!(settings.host.installation, Installation::DaemonSet { .. })
 }
 
-/// Returns the entry for a subnet of this host. If all hosts announce it, none yields for having
-/// only a default route.
+/// Returns the entry for a subnet of this host. If all hosts announce it, a default route is
+/// advertised as a specific one, so that a host does not prefer a remote announcer to itself.
 fn announcement(reach: Reach, settings: &Settings) -> RoutedSubnet {
     let is_as_good = reach == Reach::DefaultRoute && is_uniform(settings);
     RoutedSubnet {
@@ -744,8 +756,8 @@ fn site_addresses(
 }
 
 /// Returns the announcers that packets may be sent to: those in use, and for replies as many
-/// `others` as the kernel can tell apart. Gateways come first, so that an administrator can choose
-/// among more announcers than that.
+/// `others` as there are conntrack labels for. Gateways come first, so that an administrator can
+/// choose among more announcers than that.
 fn next_hops(
     mut used: BTreeSet<PeerName>,
     mut others: Vec<PeerName>,

@@ -9,6 +9,10 @@
 //!  of other routers                    ├──► entries in our record
 //!                                      └──► Plan (`desired.rs`) ──► reconciler, policies
 //! ```
+//!
+//! A *candidate* is a host in a VIP's subnet, and its *vote* is the `Candidate` entry in its record
+//! (`vip/election.rs`). A *backend* is a container that gets a VIP's clients, and a *user* is one
+//! whose external traffic has the VIP as its source.
 
 mod advertisements;
 mod config;
@@ -283,7 +287,8 @@ impl VipController {
         }
     }
 
-    /// Whether an election has yet to see what the last plan has found.
+    /// Whether `advance` must run again, as when `update_plan` has found that this host has gained
+    /// or lost its path to a VIP's backends.
     pub(crate) fn needs_pass(&self) -> bool {
         !self.outdated.elections.is_empty()
     }

@@ -1,4 +1,4 @@
-//! The `--init` flag: how many routers found a cluster.
+//! The `--init` flag: how many routers vote in the election that creates a new cluster.
 
 use std::fmt;
 use std::num::NonZeroUsize;
@@ -6,7 +6,8 @@ use std::str::FromStr;
 
 use super::ConfigError;
 
-/// The routers of which a majority founds a cluster when the first address is requested.
+/// The expected voters. The election starts when the first address is requested. It needs a
+/// majority of them, so that the two sides of a partition cannot both allocate from the range.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Init {
     /// The number of routers, including this one. `None` means the number of dial targets plus one,

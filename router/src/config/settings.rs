@@ -47,7 +47,7 @@ pub(crate) struct Settings {
     pub(crate) version: String,
     pub(crate) me: PeerName,
     pub(crate) nickname: String,
-    /// This host, for the commands of remedies.
+    /// How Weft is installed here, so that the commands suggested by `weft status` fit this host.
     pub(crate) host: Host,
     pub(crate) site: String,
     pub(crate) gateway: bool,

@@ -106,10 +106,10 @@ pub struct Attachment {
     pub spoof_check: bool,
     /// Whether the container's link is known to be fully set up.
     pub is_connected: bool,
-    /// The container's addresses that an older lease keeps. If there are any, the bridge port is
-    /// kept down.
+    /// The container's addresses that another host has been using for longer. If there are any, the
+    /// bridge port is kept down.
     pub conflicts: Vec<Ipv4Addr>,
-    /// The CNI options; `None` unless a CNI runtime attached the container.
+    /// The CNI options; `None` unless a CNI runtime, Docker or Podman attached the container.
     pub pod: Option<Pod>,
 }
 
@@ -168,13 +168,14 @@ impl Attachment {
         ContainerPort {
             mtu: pod.and_then(|pod| pod.mtu).unwrap_or(u32::MAX).min(mtu),
             up: self.conflicts.is_empty(),
-            // A bridge in the container would learn its own machines from the reflected frames, on
-            // the wrong port.
+            // A container without a spoof check may run a bridge of its own. Reflected frames would
+            // make that bridge learn its local MAC addresses on the wrong port.
             hairpin: self.spoof_check && pod.is_none_or(|pod| pod.hairpin),
         }
     }
 
-    /// Returns the lease of each of the container's addresses.
+    /// Returns the lease to list for any of the container's addresses. `has_yielded` says that the
+    /// container is disconnected in favour of an older lease.
     pub(super) fn lease(&self, has_yielded: bool) -> Lease {
         Lease {
             since: self.since,
@@ -191,13 +192,15 @@ impl Attachment {
             || link.leased_at > Some(self.since.0)
     }
 
-    /// Whether a CNI runtime has attached it. The Docker plugin uses the same call.
+    /// Whether a CNI runtime has attached it. The Docker plugin also sends CNI ADD, so `pod` alone
+    /// does not tell.
     pub(crate) fn is_of_cni(&self) -> bool {
         self.pod.is_some() && !self.is_docker()
     }
 
     /// Whether anti-spoofing is on, and the container has a single IPv4 address and a MAC derived
-    /// from that address.
+    /// from that address. Such a check can be rebuilt from the host veth alone after a loss of
+    /// state.
     pub(crate) fn has_plain_spoof_check(&self) -> bool {
         self.spoof_check
             && matches!(self.addresses[..], [only] if self.mac == MacAddr::from_ip(only.addr()))
@@ -240,7 +243,8 @@ impl Attachment {
         Some(settings.host.weft(words))
     }
 
-    /// Dates the names and labels. The date grows even if the clock does not.
+    /// Dates the names and labels. The date always increases, even if the clock steps back, because
+    /// `recovery.rs` keeps the version with the later date.
     pub(super) fn mark_named(&mut self, now: Timestamp) {
         let next = self
             .named_at

@@ -75,6 +75,7 @@ impl DockerPlugin {
 
     /// Reports where Docker's networks and containers differ from the router's.
     pub(crate) fn differences(&self) -> impl Iterator<Item = Problem> {
+        // The age is measured at the last heartbeat, so a silent plugin confirms no difference.
         let lasting = self
             .differences
             .iter()
@@ -114,7 +115,7 @@ impl DockerPlugin {
         containers.host().has_docker_networks && self.is_up(containers, now).is_none()
     }
 
-    /// Returns the plugin's health, if [`Self::is_up`] knows it.
+    /// Returns the finding about the plugin's health, if [`Self::is_up`] knows it.
     pub(crate) fn line(
         &self,
         containers: &Containers,

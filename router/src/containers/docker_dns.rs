@@ -3,6 +3,9 @@
 //! A Docker container asks Docker first. If containers on the same host and Docker network have the
 //! name, Docker answers with those, whatever their project or health, and the query never reaches
 //! the router. Podman has a resolver for each of its own networks.
+//!
+//! A Compose *project* is a namespace in Weft's DNS. A client's *scope* is its namespace and its
+//! network, by which the router chooses its answer (`router/dns/src/scope.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -21,8 +24,8 @@ const REPORT_LIMIT: usize = 10;
 /// The bridge of Podman's default network, which has no resolver.
 const PODMAN_DEFAULT_BRIDGE: &str = "podman0";
 
-/// Reports the names that lead a container of this host to the wrong one, and the aliases that lead
-/// nowhere.
+/// Reports the names that Docker resolves to the wrong container, and the aliases that Weft
+/// ignores.
 pub(crate) fn problems(index: &NameIndex, containers: &Containers) -> Vec<Problem> {
     let local = index
         .on(containers.settings.me)
@@ -158,8 +161,8 @@ fn queries<'a>(index: &'a NameIndex, containers: &Containers) -> Vec<Query<'a>> 
 }
 
 impl Query<'_> {
-    /// Returns what the router would answer the clients. It is the same for all whose namespaces
-    /// lack the name.
+    /// Returns what the router would answer the clients. Clients whose own namespace lacks the name
+    /// all get the same answer, so it is resolved only once for them.
     fn expected(&self) -> impl Iterator<Item = Vec<&Named>> {
         let with_name: BTreeSet<&str> = self
             .index
@@ -173,7 +176,8 @@ impl Query<'_> {
                 ..*client
             });
         }
-        // `foreign_aliases` reports a name that has an owner.
+        // A name of the form `NAME.NAMESPACE` is owned by that namespace, and is left to
+        // `foreign_aliases`.
         let is_owned = |scope: &Scope<'_>| scope.owner(self.name, self.index).is_some();
         scopes
             .into_iter()

@@ -1,4 +1,7 @@
 //! The duplicate addresses that concern this host, current and past, and how each was settled.
+//!
+//! This module only reports. The arbiter (`router/ipam/src/arbiter.rs`) compares the hosts'
+//! *claims* to an address and lets the oldest lease win, and `leases.rs` acts on that verdict.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::Ipv4Addr;
@@ -263,14 +266,16 @@ fn disputes(network: &Network, me: PeerName) -> Vec<(Dispute, Settlement)> {
 
 /// Whether a claim stands for a second user of the winner's address.
 fn is_rival(claim: &Claim<'_>, winner: &Claim<'_>, network: &Network) -> bool {
-    // A lease in a cached record may have ended long ago.
+    // A cached record was read from disk, and its router has not been heard since. Its leases may
+    // have ended long ago.
     if claim.peer == winner.peer || claim.presence == Presence::Cached {
         return false;
     }
     if claim.is_reachable() {
         return true;
     }
-    // The former identity of a host lists the same leases, which are not second users.
+    // A host that has lost its identity key rejoins as a new peer, while its old record still lists
+    // the same containers. An equal lease time or nickname reveals that case.
     let is_former_identity = claim.lease.since == winner.lease.since
         || network.nickname(claim.peer) == network.nickname(winner.peer);
     !is_former_identity

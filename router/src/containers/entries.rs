@@ -23,7 +23,8 @@ pub struct Container {
     pub id: Option<String>,
     /// The labels. Those of a Kubernetes pod come from `weft-kube` instead.
     pub labels: ContainerLabels,
-    /// `None` while the container's identity is unknown.
+    /// `None` until Docker has sent the container's names, or until they are recovered after a loss
+    /// of state.
     pub naming: Option<Naming>,
 }
 
@@ -32,7 +33,8 @@ impl RecordEntry for Container {
     type Id = MacAddr;
 }
 
-/// What changes while a container runs. A container without this entry has no aliases, and serves.
+/// What changes while a container runs. A container without this entry has no aliases, and is ready
+/// for clients.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Registered {
     /// The aliases and the health.
@@ -82,7 +84,7 @@ pub struct Reservation {
 
 impl RecordEntry for Reservation {
     const KIND: u16 = Kind::Reservation as u16;
-    /// Keyed by address because tombstones are kept until a renewal: addresses are bounded by the
-    /// range, but pod names are not.
+    /// Keyed by address because tombstones are kept until `weft entries renew`: addresses are
+    /// bounded by the range, but pod names are not.
     type Id = Ipv4Addr;
 }

@@ -1,6 +1,8 @@
 //! Local addresses that are not part of an attachment: the host's own bridge addresses, and
 //! *leases*. A lease is an address allocated through `weft-ipam` for a container that another CNI
 //! plugin connects.
+//!
+//! `HostState::listed` uses the word in the wider sense of `leases.rs`: any address in use here.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -30,7 +32,8 @@ pub struct HostState {
     /// Whether containers may reach external networks. Enabled by attaching a pod,
     /// `weft cni install` or `weft expose`.
     pub outward: bool,
-    /// Whether the host stays closed despite `outward` or its pods: for VIPs, or after `weft hide`.
+    /// Whether the host refuses new connections from the bridge, although `outward` or a pod would
+    /// open it. Set by `weft hide`, and when external access was enabled only for VIPs.
     pub is_hidden: bool,
     /// The CNI network of each lease, by allocation id.
     pub leases: BTreeMap<String, String>,
@@ -47,7 +50,8 @@ pub struct HostState {
     pub mtu: Option<u32>,
     /// The kernel boot id at the time the leases were granted, used to detect a reboot.
     pub(crate) boot: Option<String>,
-    /// The MAC address that the bridge had before this host lost its identity.
+    /// The MAC address that the bridge had before this host lost its identity key. It is derived
+    /// from the old peer name, so `recovery.rs` finds the old record by it.
     pub(crate) former_bridge_mac: Option<MacAddr>,
 }
 

@@ -1,4 +1,7 @@
 //! The containers of all hosts, as their records describe them, indexed by name and by address.
+//!
+//! A *full name* includes the container's namespace, if it has one, and a *short name* does not. An
+//! *exposed* host accepts connections at its bridge address, as after `weft expose`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
@@ -84,6 +87,7 @@ impl Listed {
             return None;
         }
         Some(match self.named.registration.health {
+            // It is healthy but no backend, so its host says that it cannot serve.
             Health::Ready => OutOfRotation::Closed,
             Health::Starting => OutOfRotation::Starting,
             Health::Unhealthy => OutOfRotation::Unhealthy,
@@ -202,7 +206,8 @@ impl NameIndex {
             .flat_map(|peer| self.on(*peer))
     }
 
-    /// Returns the containers that have a name or an address with this hash.
+    /// Returns the containers that have a name, an address or a namespace with this hash. Hashes
+    /// can collide, so the caller must compare the value itself.
     fn candidates(&self, key: u64) -> impl Iterator<Item = (PeerName, &Listed)> + Clone {
         let following = self
             .by_key

@@ -6,6 +6,10 @@
 //!                        ▲                                                        │
 //!                        └──── disconnect, reconnect, replace ◄──── verdicts ◄────┘
 //! ```
+//!
+//! Each router's arbiter (`router/ipam/src/arbiter.rs`) compares the leases of an address, and the
+//! oldest wins. The loser *yields*: a container is disconnected, and a bridge address is replaced.
+//! An *external* lease belongs to neither: it comes from `weft ipam` or from `weft-ipam`.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -19,7 +23,7 @@ use crate::peers::Peers;
 use crate::peers::addresses::Addresses;
 
 /// The maximum total size, in bytes, of the IDs of external leases in the record. Thousands of
-/// typical IDs fit.
+/// typical IDs fit. Further leases are listed without their ID.
 const ID_BUDGET: usize = 256 << 10;
 
 /// How long a bridge address must have lost before it is given up, which cannot be undone. When a
@@ -264,7 +268,7 @@ impl Containers {
         let address = match allocator.allocate(EXPOSE_ID, within, now) {
             Ok(address) => address,
             Err(error) => {
-                // Each attempt in a full range is a query to all owners.
+                // Each attempt in a full range queries all routers that own addresses, so back off.
                 let is_full = matches!(error, weft_ipam::IpamError::Exhausted(_));
                 self.retry_replacement_at = is_full.then_some(now + RETIRED_FOR);
                 return false;

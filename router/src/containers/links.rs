@@ -31,8 +31,8 @@ pub struct KernelFindings {
 }
 
 impl Containers {
-    /// Adopts what the kernel has, before the first record lists an address that the state file
-    /// only remembers.
+    /// Corrects the saved attachments and bridge addresses with what the kernel has. This must
+    /// precede the first gossip, or our record would claim addresses that are no longer in use.
     pub(crate) fn adopt_kernel(
         &mut self,
         found: &KernelFindings,
@@ -78,7 +78,8 @@ impl Containers {
     ///
     /// Removes attachments whose namespace is gone, and those left incomplete by a crash. An
     /// incomplete link has no carrier, because the interface in the container is brought up last.
-    /// After a loss of state, such a link may belong to a running container, so it stays.
+    /// After a loss of state, which shows as a `stage` without the cluster's entries, such a link
+    /// may belong to a running container, so it stays.
     pub(crate) fn handle_links(
         &mut self,
         links: &[AttachedLink],
@@ -143,6 +144,8 @@ impl Containers {
         }
     }
 
+    /// Rebuilds an attachment from its host veth. The MAC address is a guess, and the names are
+    /// missing, until `recovery.rs` restores them.
     fn adopt(
         &mut self,
         key: LinkKey,

@@ -72,6 +72,7 @@ impl Schema for ContainerMtu {
 pub(super) struct ClusterMtu {
     own: ContainerMtu,
     peers: BTreeMap<PeerName, ContainerMtu>,
+    /// Whether `follow_mtu` has run. Its first call reads all records, not only the changed ones.
     is_published: bool,
 }
 

@@ -16,6 +16,7 @@ use super::attachments::Attachment;
 use super::entries::{Container, Naming, Registered};
 
 /// The most host ports that a record lists, which take up to 100 kB. A host with more lists none.
+/// They are listed so that `recovery.rs` can restore them after a loss of state.
 const LISTED_PORTS: usize = 4096;
 
 /// The names of one container.
@@ -26,8 +27,8 @@ pub(crate) type Names = BTreeSet<String>;
 const HOST_LIMIT: usize = 384 << 10;
 /// The same for one container.
 const CONTAINER_LIMIT: usize = 48 << 10;
-/// The same with its host ports, each of at most `PORT_SIZE` bytes. A record entry holds at most 64
-/// KiB.
+/// The maximum size of one container's entry including its host ports, each of at most `PORT_SIZE`
+/// bytes. A record entry holds at most 64 KiB.
 const ENTRY_LIMIT: usize = 62 << 10;
 const PORT_SIZE: usize = 30;
 /// An upper bound on the bytes that encode the length of a string.
@@ -125,10 +126,12 @@ pub(crate) fn publish(containers: &Containers, mesh: &mut Mesh, now: Instant) {
         Some((container.mac, entry))
     });
     mesh.set_all(registrations, now);
+    // While names are missing, the peers must keep our earlier records, which may have them.
     mesh.set_recovering(containers.lacks_names(), now);
 }
 
 fn describe(container: &Attachment, lists_ports: bool) -> Container {
+    // The labels of a Kubernetes pod reach other hosts through `weft-kube`, not by gossip.
     let is_plain = container.pod_name().is_none();
     let has_room = size(container) + container.ports().len() * PORT_SIZE <= ENTRY_LIMIT;
     Container {

@@ -51,7 +51,8 @@ impl Neighbours {
             self.bridges.insert(peer, after);
         }
 
-        // The MAC address of a pod follows from its IPv4 address.
+        // The MAC address of a pod follows from its IPv4 address. So one lookup per vanished
+        // address shows whether a pod of this peer has taken it.
         let derived = self.gone.iter().filter_map(|(address, old)| match address {
             IpAddr::V4(address) => Some(MacAddr::from_ip(*address)).filter(|mac| mac != old),
             IpAddr::V6(_) => None,

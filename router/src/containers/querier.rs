@@ -6,9 +6,9 @@
 //!               └──(has answered a query, and then misses two)───────► forgotten
 //! ```
 //!
-//! Every doubt is settled in favour of delivery. The host wants all groups until its first queries
-//! are answered, after it has lost reports, and beyond [`GROUP_LIMIT`]. A member whose own firewall
-//! drops queries stays until it leaves.
+//! Reports and queries are those of IGMP and MLD. If membership is uncertain, traffic is delivered.
+//! The host wants all groups until its first queries are answered, after it has lost reports, and
+//! beyond [`GROUP_LIMIT`]. A member whose own firewall drops queries stays until it leaves.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -31,10 +31,11 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Two query intervals, and the ten seconds within which IGMPv1 answers.
 const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(135);
 /// A member repeats its join within ten seconds (RFC 2236, section 8.10). A report after a longer
-/// pause is an answer.
+/// pause must therefore be the answer to a query.
 const REPEAT_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// The group of all routers. It also stands for the groups of a port beyond the limit.
+/// The group of all routers. A join beyond `GROUP_LIMIT` is recorded as a join of this group, which
+/// makes the host want all groups.
 const ALL_ROUTERS: IpAddr = IpAddr::V4(Ipv4Addr::new(224, 0, 0, 2));
 /// The groups that a multicast router joins to hear reports. Their members want every group.
 const ROUTER_GROUPS: [IpAddr; 3] = [

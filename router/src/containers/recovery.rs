@@ -1,10 +1,11 @@
 //! Gives running containers their identity back after the state was lost, or restored from an older
 //! copy.
 //!
-//! The host veth has a container's id, its first address and the time of its lease. A former record
-//! that lists the same lease describes the same container, and has the rest. The later names win,
-//! so records may arrive in any order and at any time, and one that is older than the state changes
-//! nothing.
+//! The host veth has a container's id, its first address and the time of its lease. A container
+//! that is known only from that is *adopted* (`links.rs`). The peers keep this router's records
+//! from earlier runs, and such a *former* record that lists the same lease describes the same
+//! container, and has the rest. The later names win, so records may arrive in any order and at any
+//! time, and one that is older than the state changes nothing.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -37,8 +38,8 @@ impl Containers {
     }
 
     /// Looks for lost names in the record of this host's former identity, if that has `changed`.
-    /// Any member can copy a lease, so the record must be of the router that has set up the bridge.
-    /// It never replaces known names.
+    /// Any member could copy our leases into its record to plant names, so only the peer whose name
+    /// matches the bridge's former MAC address is believed. It never replaces known names.
     pub(crate) fn recover_names_of_former_peer(
         &mut self,
         changed: &BTreeSet<PeerName>,
@@ -150,8 +151,8 @@ impl<'a> Former<'a> {
         })
     }
 
-    /// Restores what the host veth does not show. One with a spoof check shows the MAC and all
-    /// addresses.
+    /// Restores what the host veth does not show. A container is adopted with its spoof check only
+    /// if it has one address and the MAC derived from it, so these are already right.
     fn restore_link(&self, attachment: &mut Attachment) {
         if !attachment.spoof_check {
             attachment.mac = self.mac;

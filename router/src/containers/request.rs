@@ -159,7 +159,7 @@ impl AttachRequest {
     }
 
     /// Returns the link for the reconciler to create. The attachment must have its addresses
-    /// already.
+    /// already. `is_gateway` says whether a default route through this host would be of use.
     pub(super) fn link(
         &self,
         host: &HostState,

@@ -40,7 +40,8 @@ struct Wait {
 pub(crate) struct Reservations {
     range: Option<Ipv4Net>,
     all: BTreeMap<Ipv4Addr, Reservation>,
-    /// The cluster id and the pods that want a static IP, as last reported by `weft-kube`.
+    /// The id of the Kubernetes cluster and the pods that want a static IP, as last reported by
+    /// `weft-kube`.
     cluster: String,
     pods: BTreeMap<String, FixedAddress>,
     /// The local pods that are waiting for their address, by the name of the reservation.
@@ -78,7 +79,8 @@ impl Reservations {
             .readable()
             .filter(|(address, _)| range.contains(address))
             .collect();
-        // An unreadable reservation keeps its address too.
+        // The address is the entry's key, so it stays reserved even if this version cannot decode
+        // the value.
         let written = entries
             .of_kind(Reservation::KIND)
             .filter(|entry| !entry.is_tombstone());

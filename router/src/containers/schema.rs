@@ -1,4 +1,5 @@
-//! Converts the entries about containers to and from their messages.
+//! Converts the entries about containers to and from their Protocol Buffers messages in
+//! `weft-schema`.
 
 use weft_api::{Health, PodName, Registration};
 use weft_fastpath::nat::{HostPort, Protocol, PublishedPort};
@@ -31,7 +32,8 @@ impl Schema for Container {
     }
 }
 
-/// The states of health, in the order of their numbers.
+/// The states of health, indexed by their number on the wire, so new ones must be appended. Any
+/// other number means `Health::Unknown`.
 const HEALTH: [Health; 5] = [
     Health::Ready,
     Health::Starting,

@@ -1,7 +1,7 @@
 //! Decides which containers can serve. Only those are in DNS answers and behind VIPs, on every
 //! host.
 //!
-//! A container that can serve but is not ready, by the word of its runtime, is no backend either.
+//! A container that can serve but whose runtime reports it as not ready gets no clients from a VIP.
 //! It stays in DNS under the names that no ready container has.
 
 use std::collections::BTreeSet;
@@ -13,7 +13,8 @@ use super::{Containers, names};
 
 impl Containers {
     /// Whether clients may be sent to a container: its address is not a duplicate, and it has a
-    /// permit.
+    /// permit, which opens its port once its identity and its policies are known
+    /// (`policy/permits.rs`).
     pub(crate) fn can_serve(&self, container: &Attachment) -> bool {
         // Usually no port is closed, and the name of the veth need not be computed.
         let is_closed = !self.closed.is_empty()

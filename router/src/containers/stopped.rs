@@ -1,8 +1,8 @@
 //! Remembers the addresses of the Docker and Podman containers that have stopped, so that each gets
 //! its own again.
 //!
-//! The addresses are free meanwhile, but the allocator gives them to other containers last. A peer
-//! that has missed the stop would take such a container for the stopped one.
+//! The addresses are free meanwhile, but the allocator gives them to other containers last, because
+//! a peer that has missed the stop would mistake the new user of an address for the old one.
 
 use std::net::Ipv4Addr;
 
@@ -73,8 +73,8 @@ impl Containers {
     }
 }
 
-/// Returns the ID that a container keeps across restarts. That of Docker is known only as one of
-/// the names.
+/// Returns the ID that a container keeps across restarts. The Docker plugin sends it only as one of
+/// the container's names.
 fn short_id(container: &Attachment) -> Option<&str> {
     if container.is_podman() {
         // A short ID is the first 12 digits of the full one.

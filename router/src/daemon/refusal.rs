@@ -51,9 +51,10 @@ pub fn check(config: &Config) -> anyhow::Result<()> {
     }
 }
 
-/// Rejects a range that would discard the ring of the `saved` one, unless the administrator has
-/// named that. In Kubernetes, the DaemonSet changes the range of all nodes, and the rollout's trial
-/// guards against a mistake.
+/// Rejects a range that does not contain the `saved` one, unless `former-range` confirms the
+/// change: it discards the IPAM ring, the record of which router owns which addresses. In
+/// Kubernetes, the DaemonSet changes the range of all nodes, and a rollout compares each new router
+/// with the old one (`cni/kube/src/trial.rs`).
 fn check_ring_is_kept(config: &Config, saved: Ipv4Net) -> Result<(), ConfigError> {
     let is_kept = config.range.is_some_and(|range| range.contains(&saved));
     if is_kept || config.managed || config.former_range == Some(saved) {

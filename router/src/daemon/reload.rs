@@ -11,7 +11,8 @@ use crate::io::clock;
 use crate::node::Node;
 use crate::store::io::protection;
 
-/// How often a managed router reads its secret file, which the kubelet replaces without a signal.
+/// How often a router managed by `weft-kube` reads its secret file, which the kubelet replaces
+/// without a signal.
 pub(super) const SECRET_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a replaced Secret stays valid at most. A kubelet needs up to 90 s to deliver the new
 /// one.
@@ -32,14 +33,15 @@ pub struct ConfigSource {
     pub files: Vec<PathBuf>,
     /// The secret file among them.
     pub secret_file: Option<PathBuf>,
-    /// The answer to a client that asks for the settings. A router runs also with flags that no
-    /// config file can express, such as a path that is not UTF-8.
+    /// The answer to a client that asks for the settings. It is an error if the router runs with
+    /// flags that no config file can express, such as a path that is not UTF-8.
     pub launch: Result<LaunchSettings, ApiError>,
     /// Reads the configuration again. If it fails, it must have changed nothing.
     pub read: Box<dyn FnMut() -> Result<Reloaded, ConfigError>>,
 }
 
-/// The configuration in force. It outlives the restart that follows a freed port.
+/// The configuration in force. It is kept when the router restarts within the same process, to bind
+/// a port that was in use at first.
 pub(super) struct Reloader {
     pub(super) config: Config,
     pub(super) source: ConfigSource,
@@ -109,7 +111,8 @@ impl Reloader {
         }
 
         let mut keyring = self.config.keyring();
-        // The nodes get a new Secret at different times, so one step becomes the two of a rotation.
+        // The nodes get a new Secret at different times, so replacing the key outright would split
+        // the cluster. Keep accepting the old key for up to `OVERLAP`.
         let is_replaced =
             keyring.previous.is_none() && before.keys().all(|key| key != keyring.current);
         if self.config.managed && is_replaced {

@@ -1,5 +1,5 @@
-//! The host resources that a router acquires before it changes anything: sockets, the bridge claim
-//! and netlink.
+//! The host resources that a router acquires before it changes anything: sockets, the claim that
+//! keeps other routers off the bridge, and netlink.
 //!
 //! A launch that cannot succeed fails in this module. All resources are released on drop, so the
 //! host stays unchanged.
@@ -194,7 +194,8 @@ async fn container_mtu(
             measured.clamp(*Mtu::VALID.start(), *Mtu::VALID.end())
         }
     };
-    // The underlay may change, so a derived MTU that is too small is no refusal.
+    // The underlay may change, so a derived MTU that is too small is not a `ConfigError`, which
+    // would keep the service manager from trying again.
     check_mtu(config, mtu).map_err(anyhow::Error::msg)?;
     Ok(mtu)
 }

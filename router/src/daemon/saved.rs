@@ -38,7 +38,8 @@ pub(super) async fn restore(
 
     let mut node_config = node_config(config, identity.clone(), &state, kernel);
     let found = kernel_findings(&resources.fastpath).await?;
-    // This must be on disk before the reconciler gives the bridge a new MAC address.
+    // After a loss of identity, the bridge's MAC address is the trace of the old peer name. It must
+    // be on disk before the reconciler replaces it.
     state.host.note_bridge(found.bridge_mac, identity.name());
     // Save the new incarnation before contacting any peer, so that it is never reused. If the save
     // fails, start anyway: a reused incarnation is raised through gossip, as after restoring a
@@ -48,8 +49,8 @@ pub(super) async fn restore(
 
     node_config.datapaths.sleeve = config.sleeve.then_some(resources.listen.port());
     node_config.mesh.directory = store.directory();
-    // Tables without a bridge are not those of the previous run. They were loaded at boot, and may
-    // be of any age.
+    // The stamp identifies the policies that the kernel enforces. Ignore it if there is no bridge:
+    // the nftables tables were then loaded at boot, and may be of any age.
     let stamp = found
         .bridge_mac
         .and_then(|_| resources.fastpath.firewall.stamp());

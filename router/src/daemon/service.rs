@@ -8,7 +8,8 @@ use weft_gossip::io::supervisor;
 
 use crate::io::or_never;
 
-/// How often the watchdog is fed within its timeout.
+/// How many times the watchdog is fed per `WatchdogSec`. More feeds leave more slack for a late
+/// one, but each wakes the supervised threads.
 const FEEDS: u32 = 8;
 /// How long the control loop may wait for the disk, in microseconds. It is systemd's default limit
 /// for a start.

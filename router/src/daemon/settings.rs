@@ -23,7 +23,8 @@ use crate::peers::network::without_secret;
 use crate::store::State;
 use crate::store::io::{self as store, Loaded, Store};
 
-/// Decodes the saved state, and increments the incarnation.
+/// Decodes the saved state, and increments the incarnation, so that the record of this run
+/// supersedes those of earlier runs.
 pub(super) fn next_state(config: &Config, loaded: &Loaded) -> Result<State, ConfigError> {
     let dir = config.state_dir.display();
     let mut state = loaded
@@ -180,7 +181,8 @@ pub(super) fn capture_mode(config: &Config) -> CaptureMode {
     }
 }
 
-/// Returns the configuration of the control plane.
+/// Returns the configuration of the control plane. The fields that are left empty here are filled
+/// in from the disk and the kernel by `saved::restore` and `Node::new`.
 pub(super) fn node_config(
     config: &Config,
     identity: Identity,

@@ -16,8 +16,8 @@ use crate::node::Node;
 
 /// How long [`resume`] may take for each peer: about as long as it takes to index its containers.
 const TIME_PER_PEER: Duration = Duration::from_millis(4);
-/// The silence after which [`resume`] starts more handshakes. All at once would queue up, and their
-/// retries would overtake the responses.
+/// The silence after which [`resume`] starts more handshakes. If all started at once, they would
+/// queue up, and their retries would overtake the responses.
 const LULL: Duration = Duration::from_millis(3);
 /// The silence after which [`resume`] leaves the remaining peers to the control loop.
 const SILENCE: Duration = Duration::from_millis(250);

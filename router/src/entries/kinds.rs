@@ -91,8 +91,8 @@ pub(crate) fn unreadable_cluster_entries(network: &Network) -> impl Iterator<Ite
         .take(REPORT_LIMIT)
 }
 
-/// A record entry of an unknown kind is no problem: it describes its owner, and asks nothing of
-/// this router.
+/// Reports the entries of known kinds in a peer's record that do not decode. An entry of an unknown
+/// kind is no problem: it describes its owner, and asks nothing of this router.
 fn unreadable_record(network: &Network, record: &Record) -> Option<Problem> {
     let kinds = network.unreadable_kinds.get(&record.name)?.get_or_init(|| {
         let unreadable = record
@@ -123,8 +123,8 @@ fn unreadable_record(network: &Network, record: &Record) -> Option<Problem> {
     Some(Problem::error(Code::EntryUnreadable, &record.nickname, text, advice).about([record.name]))
 }
 
-/// A cluster entry is configuration, so one of an unknown kind is a problem too. Policies have a
-/// problem of their own.
+/// A cluster entry is configuration, so one of an unknown kind is a problem too. Unreadable
+/// policies are skipped here, because the `policy` module reports them.
 fn unreadable_cluster_entry(entry: &ClusterEntry) -> Option<Problem> {
     let raw = entry.raw().filter(|raw| raw.kind != AppliedPolicy::KIND)?;
     if matches!(reencode(raw), Some(Ok(_))) {

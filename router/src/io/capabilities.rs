@@ -21,8 +21,8 @@ const NETWORK: [Capability; 3] = [
 const NAMESPACES: [Capability; 2] = [Capability::CAP_SYS_PTRACE, Capability::CAP_SYS_ADMIN];
 
 /// Restricts the calling thread, its future threads and its child processes. `paths` lists the
-/// paths that the router opens later; it keeps `CAP_DAC_OVERRIDE` if one of them is below another
-/// user's directory.
+/// paths that the router opens later; it keeps `CAP_DAC_OVERRIDE` if one of them is below a
+/// directory that root does not own.
 ///
 /// # Errors
 /// Fails if the kernel refuses to read or change the capabilities.

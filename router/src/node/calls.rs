@@ -201,7 +201,8 @@ impl Calls<'_> {
 
     // Calls that manage peers.
 
-    /// Executes a request with a secret that the router does not keep.
+    /// Executes a request with the secret from `--key-file`, which lets this router sign as an
+    /// admin for this attempt only.
     fn execute_with(&mut self, secret: &str, request: &Request) -> Attempt {
         let keyring = parse_keyring(secret)
             .map_err(|error| ApiError::usage(format!("--key-file: {error}")))?;
@@ -248,6 +249,7 @@ impl Calls<'_> {
         Ok(self.save(Response::Done(notes)))
     }
 
+    /// Joins a cluster with the `keys` of a join token. `hints` are addresses to dial.
     fn join(&mut self, keys: &[weft_api::Sensitive], hints: &[String]) -> Attempt {
         if !hints.is_empty() {
             self.durability.change();
@@ -644,8 +646,8 @@ impl Calls<'_> {
         ))
     }
 
-    /// Returns the applied policies. A backup or a removal must not miss those that this router has
-    /// yet to receive.
+    /// Returns the policies from `weft policy apply`. It waits for the sync, because a backup or a
+    /// removal that is based on the result must not miss those that this router has yet to receive.
     fn applied_policies(&self) -> Attempt {
         if self.peers.network.is_catching_up()
             || !self.peers.network.mesh.startup().stage.has_entries()
@@ -676,8 +678,8 @@ impl Calls<'_> {
         Ok(Success::Now(Response::Done(lines)))
     }
 
-    /// Retries the call while a lagging host may catch up, and then returns the hosts that still
-    /// lag.
+    /// Retries the call while a host that does not enforce the current policies may still catch up,
+    /// and then returns the hosts that still lag.
     fn wait_for(&self, lagging: Lagging) -> Result<Lagging, Failure> {
         if lagging.may_catch_up() && self.now < self.call.since + LAGGING_TIMEOUT {
             return Err(Failure::NotYet(

@@ -1,5 +1,6 @@
-//! When the directory of peers is saved. It holds the addresses by which a router finds its cluster
-//! again, and the tombstones that keep removed peers out.
+//! Decides when the *directory*, this router's copy of all peers' records, is saved. It holds the
+//! addresses by which a router finds its cluster again, and the tombstones that keep removed peers
+//! out.
 
 use std::time::Instant;
 
@@ -7,8 +8,8 @@ use weft_gossip::MemberChange;
 
 use super::Node;
 
-/// With more peers than this, one more address is not urgent, and peers that start together share a
-/// write.
+/// Up to this many peers, a changed address is saved at once. With more, a restarted router has
+/// enough others to dial, so the write is delayed and shared with later changes.
 const FEW_PEERS: usize = 8;
 
 impl Node {

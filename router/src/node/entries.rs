@@ -1,4 +1,7 @@
 //! Handlers for the calls that read, write and renew cluster entries.
+//!
+//! Cluster entries are the signed, last-writer-wins map of cluster-wide configuration. The API
+//! carries them in hexadecimal. A *tombstone* is the entry that a deletion leaves.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

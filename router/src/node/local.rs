@@ -186,7 +186,8 @@ impl LocalHost {
         Ok(link)
     }
 
-    /// Enables external access for VIPs, unless already done. That does not expose the host.
+    /// Enables external access for VIPs, unless already done. Unlike `weft expose`, it does not
+    /// open the host to connections from containers.
     fn become_gateway(
         &mut self,
         addresses: &mut Addresses,
@@ -205,7 +206,8 @@ impl LocalHost {
         Ok(())
     }
 
-    /// Gives the host its bridge address, as soon as the ring is known.
+    /// Gives the host its bridge address, as soon as the IPAM ring, which divides the range among
+    /// the routers, is known.
     pub(super) fn take_bridge_address(
         &mut self,
         peers: &mut Peers,
@@ -218,13 +220,15 @@ impl LocalHost {
             .allocator
             .as_ref()
             .is_some_and(|ipam| ipam.cluster().is_some());
-        // Without a ring, an allocation starts an election. Only routes are worth that, and never
-        // on a router that is still alone, which would found a cluster of its own.
+        // Without a ring, an allocation starts an election. That is done only for subnet routes,
+        // which need the address as their next hop, and never on a router that is still alone,
+        // which would found a cluster of its own.
         let may_allocate =
             has_ring || (has_routes && peers.network.mesh.records().next().is_some());
         if may_allocate && self.containers.host().is_unnumbered() && !peers.network.is_catching_up()
         {
-            // A later pass tries again. Meanwhile `range-full` or `no-ring` says what is wrong.
+            // A later pass tries again. Meanwhile `weft status` reports the problem `range-full` or
+            // `no-ring`.
             let allocate = |host: &mut HostState| {
                 host.get_address_in_range(&mut peers.addresses, &self.settings, now)
             };

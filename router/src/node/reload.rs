@@ -21,8 +21,8 @@ impl Node {
         self.peers.network.mesh.psk()
     }
 
-    /// Whether a reachable peer lacks the current key, or this router is cut off and would retire
-    /// the old key with stale entries.
+    /// Whether a replaced secret must stay valid: a reachable peer still lacks the new one, or this
+    /// router is cut off from the majority, and may lack cluster entries that the old one signed.
     pub(crate) fn needs_previous_secret(&self, now: Instant) -> bool {
         let network = &self.peers.network;
         if !Electorate::new(&network.mesh, None).is_majority_reachable() {

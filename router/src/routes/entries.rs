@@ -68,7 +68,7 @@ impl RecordEntry for RouteApproval {
 weft_gossip::empty_schema!(RouteApproval);
 
 /// A cluster entry: this router's announcement of this subnet is void, even if it is an admin or is
-/// gone. The tombstone of an approval could not say that, because it does not outlast a renewal.
+/// gone. Deleting the approval would not do, because `weft entries renew` discards tombstones.
 #[derive(Debug)]
 pub struct RouteWithdrawal;
 

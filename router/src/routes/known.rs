@@ -15,7 +15,8 @@ pub struct SavedRoutes {
     pub(crate) known: BTreeMap<IpNet, Announcer>,
     /// The subnets of this host for which it has had a route other than the default route.
     pub(crate) linked: BTreeSet<IpNet>,
-    /// The known subnets that the network of this site serves by itself.
+    /// The known subnets that this site's underlay reaches without the overlay; see
+    /// `Routes::is_served`.
     pub(crate) served: BTreeSet<IpNet>,
     /// Where the Kubernetes API server listens. No route applies to it.
     pub(crate) api_servers: BTreeSet<SocketAddr>,
@@ -25,8 +26,9 @@ pub struct SavedRoutes {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Announcer {
     pub(crate) peer: PeerName,
-    /// An incarnation that had the announcement. After a crash, the saved record may be older, and
-    /// withdraws nothing.
+    /// The incarnation (run) of the router in which it announced the subnet. Only a record of a
+    /// later one withdraws the subnet by omitting it. An older record, as may be read from disk
+    /// after a crash, does not.
     pub(crate) incarnation: u64,
     pub(crate) nickname: String,
     pub(crate) site: String,

@@ -36,7 +36,8 @@ impl Routes {
         problems
     }
 
-    /// Returns the announcements that are refused, and the standby ones that are cut off.
+    /// Returns the announcements that are refused, and those of standby announcers that have no
+    /// working route to the subnet. `unreachable` covers the announcer in use.
     fn objections(&self) -> Vec<(PeerName, IpNet, Objection)> {
         let mut objections = self.refused.clone();
         for (subnet, used) in &self.saved.known {

@@ -33,7 +33,8 @@ pub(crate) struct Durability<T> {
     retry_at: Option<Instant>,
     /// The deadline for writing the changes recorded with `Durability::note`.
     noted: Option<Instant>,
-    /// Whether the next write, and the one in progress, must include the directory of peers.
+    /// Whether the next write, and the one in progress, must include the directory: the peers'
+    /// records, which are a separate file.
     has_directory_changed: bool,
     writes_directory: bool,
     /// The outputs that the next successful write releases.
@@ -114,7 +115,7 @@ impl<T> Durability<T> {
         !self.dirty && !self.writing
     }
 
-    /// Whether the last write failed.
+    /// Whether the last write failed and its retry has not started yet.
     #[must_use]
     pub(crate) fn is_failing(&self) -> bool {
         self.retry_at.is_some()

@@ -1,5 +1,5 @@
-//! The state directory: the state in two generations, the identity key, and the records of other
-//! peers.
+//! The state directory: the current and the previous state (its two *generations*), the identity
+//! key, and the records of other peers.
 //!
 //! ```text
 //! lock            locked (flock) while a router uses the directory; contains its pid

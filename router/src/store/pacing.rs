@@ -1,4 +1,5 @@
-//! When the peers' records are saved while the members stay the same.
+//! Limits how often the *directory*, the file of the peers' records, is rewritten. A change of the
+//! members bypasses this limit (`node/directory.rs`).
 //!
 //! The file is written whole, and a busy cluster changes it all the time. Only a router that has
 //! crashed reads an outdated one, and uses it until its sessions are back. So a larger file is

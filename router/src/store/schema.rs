@@ -1,4 +1,5 @@
-//! Converts the state and its parts to and from their messages.
+//! Converts the state and its parts to and from their Protocol Buffers messages
+//! (`router/schema/src/state.rs`).
 
 use std::net::SocketAddr;
 
@@ -113,7 +114,8 @@ impl Schema for Launch {
         let mut known_addresses = Vec::new();
         for (peer, target) in &self.known_addresses {
             let peer = peer.as_u64();
-            // After a rollback, the earlier version needs the gateways in its own field.
+            // An earlier version of Weft reads gateways only from `gateways`, so they stay there to
+            // allow a downgrade.
             let is_gateway = target.transport() == TransportKind::Quic;
             match target.address() {
                 Some(address) if is_gateway => gateways.push(wire::GatewayAddress {
@@ -185,6 +187,7 @@ impl Schema for Attachment {
             is_connected: self.is_connected,
             conflicts: self.conflicts.to_wire(),
             pod: self.pod.to_wire(),
+            // `cannot_serve` is not saved: it is derived again after a start.
             registration: Registered::of(&self.registration, false).to_wire(),
         }
     }

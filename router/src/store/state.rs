@@ -29,7 +29,8 @@ pub struct State {
     pub host: HostState,
     /// The cluster entries.
     pub cluster_entries: EntryBatch,
-    /// Who belongs to the cluster, and this router's ticket.
+    /// Who belongs to the cluster, and the ticket with which this router proves that it was
+    /// admitted.
     pub membership: SavedMembership,
     /// The network policies of Kubernetes, and what the router knows about the applied policies.
     pub policies: Option<SavedPolicies>,

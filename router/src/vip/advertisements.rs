@@ -1,4 +1,7 @@
 //! The VIP entries in all routers' records, and the owner of each VIP according to them.
+//!
+//! A *vote* is a router's election state for one VIP (`election.rs`). An *inquiry* asks the hosts
+//! in a subnet to probe whether an address is free to become a VIP.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -196,6 +199,8 @@ impl Advertisements {
             vote.candidate.term().is_some()
                 && (vote.is_reachable || still_answers(*peer, vote.candidate.mac))
         });
+        // Several hosts may claim the VIP, as after a partition. Among equally near ones, the term
+        // and the MAC address decide, as they do in `Elector::handle_rival`.
         let best = owners.max_by_key(|(_, vote)| {
             (
                 vote.is_same_site,

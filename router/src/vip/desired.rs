@@ -1,4 +1,9 @@
 //! Derives the kernel state and the policy exemptions for VIPs.
+//!
+//! A *candidate* is a host in a VIP's subnet. It masquerades the clients that it forwards to
+//! another host, which therefore cannot apply policies to their addresses. So the candidate
+//! evaluates the policies, and the backend's host *exempts* the connections from the candidate's
+//! bridge address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -455,8 +460,8 @@ impl VipController {
     /// Returns the backends to which this host may forward clients, and the hosts that forward
     /// clients here.
     fn exemptions(&self, context: &PlanContext<'_>) -> Exemptions {
-        // A container's host trusts every candidate, so each evaluates all replicas, also those out
-        // of its rotation.
+        // A backend's host exempts every candidate's connections. So a candidate must enforce the
+        // policies of all replicas, including those to which it sends no new clients.
         let ports = self
             .config
             .ingress

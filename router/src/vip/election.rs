@@ -12,9 +12,10 @@
 //! ```
 //!
 //! After a partition heals, the owner with the higher *term* keeps the VIP. A term won with other
-//! candidates present beats one won alone. An owner that reaches no backend claims the lowest term,
-//! and a candidate that reaches one then takes the VIP. [`Elector`] is the state machine of one
-//! candidate, and [`Quorum`] summarises the others.
+//! candidates present beats one won alone. The term is a number that an owner picks at its
+//! takeover, and sends with its claims on the LAN. An owner that reaches no backend claims the
+//! lowest term, and a candidate that reaches one then takes the VIP. [`Elector`] is the state
+//! machine of one candidate, and [`Quorum`] summarises the others.
 
 mod elector;
 mod quorum;

@@ -1,5 +1,5 @@
-//! What the VIP plan needs to know about each other host. A change that alters none of it causes no
-//! new plan.
+//! What the VIP plan, the desired state that `desired.rs` computes, needs to know about each other
+//! host. A change that alters none of it causes no new plan.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -14,7 +14,8 @@ use crate::peers::network::Network;
 
 /// The maximum number of VIPs. Each causes about a dozen small frames a second on the LAN.
 const ADDRESS_LIMIT: usize = 256;
-/// How long to wait for any candidate to respond to an inquiry.
+/// How long to wait for any candidate to respond to an inquiry, which asks the hosts in an
+/// address's subnet (the candidates) to probe it.
 const INQUIRY_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl VipController {
@@ -59,6 +60,7 @@ impl VipController {
             .reachable(address)
             .map(|(_, candidate)| &candidate.state)
             .collect();
+        // A host has probed the address without a reply, and none has heard a device: it is free.
         if states.contains(&&CandidateState::Silent) {
             return Ok(());
         }

@@ -26,7 +26,8 @@ use cni_times::CniTimes;
 /// The maximum number of concurrent API connections. Further connections wait in the listen
 /// backlog.
 const API_CONNECTIONS: usize = 64;
-/// The maximum lifetime of an API connection. It exceeds the longest request timeout.
+/// The maximum lifetime of an API connection. It must exceed every `Request::client_timeout`, or
+/// the server would cut off a call that is still waiting.
 const API_LIFETIME: Duration = Duration::from_secs(3_700);
 /// The maximum size of a request body, in bytes. Only the network policies of a large cluster
 /// approach it.

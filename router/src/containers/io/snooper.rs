@@ -1,5 +1,5 @@
-//! Runs the [`Querier`] on a thread of its own, so that a flood of reports cannot delay the control
-//! plane.
+//! Runs the [`Querier`] on a thread of its own, so that a flood of IGMP or MLD reports cannot delay
+//! the control plane.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -74,6 +74,7 @@ fn spawn(mut inbox: watch::Receiver<Receivers>, outbox: watch::Sender<Wanted>) -
             if failures == 2 {
                 warn(&error);
             }
+            // Wait before the retry, but wake at once if the handle is dropped.
             let _ = tokio::time::timeout(RETRY_INTERVAL, outbox.closed()).await;
         }
     };

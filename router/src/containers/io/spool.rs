@@ -5,6 +5,8 @@
 //! then every second, because the plugin also spools a request when the router is merely busy. The
 //! directory is locked during processing, so a plugin that reattaches a pod sees either the spooled
 //! request or its result.
+//!
+//! A writer gives its file a name with a leading dot until it is complete.
 
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{self, Read};

@@ -32,8 +32,8 @@ fn split_record(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     Some((unseal(sealed).ok()?, rest))
 }
 
-/// The writes that wait for the writer thread. A snapshot replaces them, which bounds them while
-/// the disk hangs.
+/// The writes that wait for the writer thread. A snapshot is a record of all pods, and starts a new
+/// file. It replaces the queued writes, which bounds the queue while the disk hangs.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Queue(Arc<Mutex<Vec<JournalWrite>>>);
 

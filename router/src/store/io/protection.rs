@@ -1,5 +1,5 @@
 //! Remembers that a router has run with a secret, so that a launch which omits the setting does not
-//! open it.
+//! silently turn off encryption and let any machine join.
 //!
 //! The mark is an empty file. Unlike an entry in the state, it outlasts a damaged state file.
 

@@ -7,11 +7,14 @@
 //!
 //! Numbers are little endian. All later formats keep the first three fields, so that a refusal can
 //! name the version to install.
+//!
+//! To *seal* is to prepend this header. Nothing is encrypted or authenticated.
 
 use blake2::{Blake2s256, Digest};
 
 const MAGIC: &[u8; 8] = b"weftstor";
-/// Raised only for a change that older routers must not skip, because it ends the rollback to them.
+/// Raised only for a change that older routers must not skip, because they then refuse the file,
+/// which rules out a downgrade.
 const FORMAT: u32 = 2;
 /// The first format that names its writer.
 const FIRST_RELEASED_FORMAT: u32 = 2;

@@ -23,7 +23,8 @@ pub(super) enum WriteRequest {
         records: Option<Vec<u8>>,
         reply: oneshot::Sender<Result<(), StoreError>>,
     },
-    /// Write the peer records. Errors are ignored.
+    /// Write the peer records. Errors are ignored, because this only refreshes a cache. A change of
+    /// the members is written with `State`.
     Directory(Vec<u8>),
     /// Only flush the journal of pods, as every request does.
     Pods,

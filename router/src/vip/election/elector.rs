@@ -1,4 +1,8 @@
 //! The state machine of one candidate for one VIP: when it probes, takes over and yields.
+//!
+//! `vip/election.rs` describes the protocol. An owner sends *claims*, ARP or NDP packets that carry
+//! its *term*: of two owners, the one with the higher term keeps the VIP. A *rival* is another NIC
+//! that answers for the VIP. An owner is *stranded* while it reaches no backend.
 
 use std::time::{Duration, Instant};
 

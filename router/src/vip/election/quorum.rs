@@ -10,8 +10,9 @@ use weft_gossip::{PeerName, is_majority};
 
 use super::{Candidate, CandidateState};
 
-/// The takeover delay per higher-ranked candidate. The total delay is capped at `MAX_RANK` times
-/// `RANK_DELAY`.
+/// The takeover delay per higher-ranked candidate. A longer one makes simultaneous takeovers rarer,
+/// but slows a failover if the first in line does not act. The total delay is capped at `MAX_RANK`
+/// times `RANK_DELAY`.
 const RANK_DELAY: Duration = Duration::from_millis(100);
 const MAX_RANK: usize = 10;
 /// The number of top-ranked candidates that probe the owner at the fast rate. The other candidates
