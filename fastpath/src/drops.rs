@@ -1,8 +1,8 @@
 //! Counts the packets that our rules drop, by reason and by container.
 //!
 //! Every rule with a counter, in any of our tables, is a drop, and the first word of its comment is
-//! a [`DropReason`]. A rule from `Blame::drop` also counts by container. It marks the doomed packet
-//! with a hash of the comment:
+//! a [`DropReason`]. A rule that ends in `DropExt::drop_counted` also counts by container. It marks
+//! the doomed packet with a hash of the comment:
 //!
 //! ```text
 //! set dropped-ports { type ifname . mark; flags dynamic,timeout }        (and two sets for addresses)
@@ -18,15 +18,16 @@
 //! The other modules abbreviate this as `counter drop`. The set is updated in a rule of its own,
 //! because a full set ends that rule, and the packet must still be dropped. Packets that pass pay
 //! nothing.
+//!
+//! A `drop` without a counter is for surplus packets that no receiver misses.
 
 pub(crate) mod io;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use weft_nftables::builder::{self, IpVersion, goto, rule};
-use weft_nftables::field::{IIFNAME, META_MARK, OIFNAME, concat};
-use weft_nftables::{Chain, Expression, Key, Rule, Set, Table};
+use weft_nftables::field::{Field, IIFNAME, META_MARK, OIFNAME};
+use weft_nftables::{Chain, Expression, IpVersion, Key, Rule, RuleBuilder, Set, Table};
 use weft_problem::DropReason;
 
 /// The common prefix of the chains that count by container.
@@ -75,16 +76,6 @@ impl Blame {
         Self::Destination,
     ];
 
-    /// Returns a rule that drops the packets that match all conditions. Its table must pass through
-    /// [`with_counters`].
-    pub(crate) fn drop(self, reason: DropReason, conditions: Vec<Expression>) -> Rule {
-        let why = reason.as_str();
-        rule(
-            why,
-            [conditions, count_and_mark(why), vec![goto(&self.chain())]].concat(),
-        )
-    }
-
     fn chain(self) -> String {
         let field = match self {
             Self::InputPort => "iifname",
@@ -96,9 +87,15 @@ impl Blame {
     }
 
     fn rules(self) -> Vec<Rule> {
+        let count_by_port = |port| {
+            let (set, _) = PORTS;
+            Rule::new("count by container")
+                .update_counter(set, [port, META_MARK])
+                .build()
+        };
         let mut rules = match self {
-            Self::InputPort => vec![count(IIFNAME, PORTS)],
-            Self::OutputPort => vec![count(OIFNAME, PORTS)],
+            Self::InputPort => vec![count_by_port(IIFNAME)],
+            Self::OutputPort => vec![count_by_port(OIFNAME)],
             Self::Source => IpVersion::ALL
                 .map(|ip| count_by_address(ip, ip.source()))
                 .into(),
@@ -106,15 +103,30 @@ impl Blame {
                 .map(|ip| count_by_address(ip, ip.destination()))
                 .into(),
         };
-        rules.push(builder::drop("total", Vec::new()));
+        rules.push(Rule::new("total").counter().drop());
         rules
     }
 }
 
-/// Returns a rule that drops the packets that match all conditions, and counts them for no
-/// container.
-pub(crate) fn drop(reason: DropReason, conditions: Vec<Expression>) -> Rule {
-    builder::drop(reason.as_str(), conditions)
+/// Lets a rule count its drops by container. Its comment must begin with a [`DropReason`], and its
+/// table must pass through [`with_counters`].
+pub(crate) trait DropExt {
+    /// `counter meta mark set <hash of the comment>`
+    fn count_and_mark(self) -> Self;
+
+    /// `counter meta mark set <hash of the comment> goto drop-by-<field>`
+    fn drop_counted(self, blame: Blame) -> Rule;
+}
+
+impl DropExt for RuleBuilder {
+    fn count_and_mark(self) -> Self {
+        let mark = mark_of(self.comment());
+        self.counter().mark_set(mark)
+    }
+
+    fn drop_counted(self, blame: Blame) -> Rule {
+        self.count_and_mark().goto(&blame.chain())
+    }
 }
 
 /// Returns the reason that the comment of a rule begins with. The names of policies may follow it.
@@ -127,55 +139,37 @@ fn reason_of(comment: &str) -> DropReason {
         .unwrap_or(DropReason::Unknown)
 }
 
-/// Counts a packet, and marks it with `why`, which must also be the comment of the rule.
-pub(crate) fn count_and_mark(why: &str) -> Vec<Expression> {
-    vec![
-        Expression::Counter,
-        Expression::Value(mark_of(why).to_ne_bytes().into()),
-        Expression::SetMark,
-    ]
-}
-
-/// Returns the rule that counts a marked packet for the container whose address `load` yields.
-pub(crate) fn count_by_address(ip: IpVersion, load: Expression) -> Rule {
-    ip.restrict(match ip {
-        IpVersion::V4 => count(load, ADDRESSES4),
-        IpVersion::V6 => count(load, ADDRESSES6),
-    })
-}
-
-fn count(load: Expression, (set, _): (&str, Key)) -> Rule {
-    rule(
-        "count by container",
-        concat([load, META_MARK], Expression::CountIn(set.to_owned())),
-    )
+/// Returns the rule that counts a marked packet for the container with this address.
+pub(crate) fn count_by_address(ip: IpVersion, address: Field) -> Rule {
+    let (set, _) = match ip {
+        IpVersion::V4 => ADDRESSES4,
+        IpVersion::V6 => ADDRESSES6,
+    };
+    Rule::new("count by container")
+        .nfproto(ip)
+        .update_counter(set, [address, META_MARK])
+        .build()
 }
 
 /// Adds the chains and sets of this module that the rules of `table` refer to.
 pub(crate) fn with_counters(mut table: Table) -> Table {
-    let uses = |table: &Table, last: Expression| {
-        let mut rules = table.chains.values().flat_map(|chain| &chain.rules);
-        rules.any(|rule| rule.expressions.last() == Some(&last))
-    };
+    // The chains come first, because their rules refer to the sets.
     for blame in Blame::ALL {
-        if uses(&table, goto(&blame.chain())) {
-            table.chains.insert(
-                blame.chain(),
-                Chain {
-                    base: None,
-                    rules: blame.rules(),
-                },
-            );
+        if has_rule_ending_in(&table, &Expression::Goto(blame.chain())) {
+            table.add_chain(blame.chain(), Chain::regular(blame.rules()));
         }
     }
     for (set, key) in SETS {
-        if uses(&table, Expression::CountIn(set.to_owned())) {
-            table
-                .sets
-                .insert(set.to_owned(), Set::dynamic(key, TIMEOUT, SIZE));
+        if has_rule_ending_in(&table, &Expression::CountIn(set.to_owned())) {
+            table.add_set(set, Set::dynamic(key, TIMEOUT, SIZE));
         }
     }
     table
+}
+
+fn has_rule_ending_in(table: &Table, last: &Expression) -> bool {
+    let mut rules = table.chains.values().flat_map(|chain| &chain.rules);
+    rules.any(|rule| rule.expressions.last() == Some(last))
 }
 
 /// Returns the 32-bit FNV-1a hash of a comment.

@@ -58,15 +58,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 
-use ipnet::Ipv4Net;
-use weft_nftables::builder::{inside, is_ethernet, outside};
+use ipnet::{IpNet, Ipv4Net};
 use weft_nftables::ether_type::{ARP, IPV4};
 use weft_nftables::field::{
-    ETHER_ADDRESSES, ETHER_DADDR, ETHER_SADDR, ETHER_TYPE, IP_DADDR, IP_SADDR, concat,
+    ETHER_ADDRESSES, ETHER_DADDR, ETHER_SADDR, ETHER_TYPE, IP_DADDR, IP_SADDR,
 };
-use weft_nftables::{
-    Base, Chain, Element, Expression, Family, Key, Rule, Set, Table, TableChange, TableId,
-};
+use weft_nftables::{Base, Chain, Element, Family, Key, Rule, Set, Table, TableChange, TableId};
 
 use crate::MacAddr;
 use crate::link::fdb::{Remote, RemoteId};
@@ -108,8 +105,9 @@ pub struct Nic {
 /// The interfaces to which the rules forward packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Redirects {
-    /// The ifindex and the MAC address of the NIC.
-    pub(crate) nic: (u32, MacAddr),
+    /// The ifindex of the NIC.
+    pub(crate) nic: u32,
+    pub(crate) nic_mac: MacAddr,
     /// The ifindex of the capture end of the sleeve pair.
     pub(crate) capture: u32,
 }
@@ -213,86 +211,52 @@ impl NativeRouting {
         }
     }
 
-    fn leave(
-        &self,
-        Redirects {
-            nic: (nic, own), ..
-        }: Redirects,
-    ) -> Rule {
-        let from_container = [ETHER_TYPE.is(IPV4), inside(IP_SADDR, self.range.into())].concat();
-        let next = concat(
-            [IP_DADDR, ETHER_DADDR],
-            Expression::MapLookup(NEXT.to_owned()),
-        );
-        let from_us = ETHER_SADDR.set(own.octets());
-        rule(
-            "to a neighbour",
-            [
-                from_container,
-                next,
-                vec![ETHER_DADDR.store()],
-                from_us,
-                send(nic),
-            ],
-        )
+    fn leave(&self, redirects: Redirects) -> Rule {
+        Rule::new("to a neighbour")
+            .ether_type(IPV4)
+            .ip_saddr(IpNet::V4(self.range))
+            .set_from_map(ETHER_DADDR, [IP_DADDR, ETHER_DADDR], NEXT)
+            .set(ETHER_SADDR, redirects.nic_mac.octets())
+            .fwd_to(redirects.nic)
     }
 
-    fn arrive(
-        &self,
-        Redirects {
-            nic: (nic, own),
-            capture,
-        }: Redirects,
-    ) -> Vec<Rule> {
+    fn arrive(&self, redirects: Redirects) -> Vec<Rule> {
+        let range = IpNet::V4(self.range);
         let [first, last] = probe_addresses(self.range);
-        let between = |from: Ipv4Addr, to: Ipv4Addr| [IP_SADDR.is(from), IP_DADDR.is(to)].concat();
-        let stays = || vec![Expression::Accept];
-        // Swapping the source and destination addresses leaves the IPv4 and UDP checksums valid.
-        let swap = [IP_SADDR.set(last), IP_DADDR.set(first)].concat();
-        let back = [
-            vec![ETHER_SADDR, ETHER_DADDR.store()],
-            ETHER_SADDR.set(own.octets()),
-        ]
-        .concat();
-        // Rewrite the EtherType of a probe reply to ARP, because the router's probe socket receives
-        // only ARP frames.
-        let to_router = [ETHER_DADDR.set(self.device.octets()), ETHER_TYPE.set(ARP)];
-        // Rebuild both container MAC addresses: write the two `0a:58` prefixes at once, then copy
-        // the matching IPv4 address after each prefix.
         let [high, low] = MacAddr::CONTAINER_PREFIX;
-        let macs = [
-            ETHER_ADDRESSES
-                .first(8)
-                .set([high, low, 0, 0, 0, 0, high, low]),
-            vec![IP_DADDR, ETHER_DADDR.last(4).store()],
-            vec![IP_SADDR, ETHER_SADDR.last(4).store()],
-        ];
         vec![
-            rule(
-                "not for a container",
-                [outside(IP_DADDR, self.range.into()), stays()],
-            ),
-            rule("not IPv4", [ETHER_TYPE.is_not(IPV4), stays()]),
-            rule(
-                "not from a neighbour",
-                [is_ethernet(), ETHER_SADDR.not_within(NEIGHBOURS), stays()],
-            ),
-            rule(
-                "reflect a probe",
-                [between(first, last), swap, back, send(nic)],
-            ),
-            rule(
-                "probe reply",
-                [between(last, first), to_router.concat(), send(capture)],
-            ),
-            rule(
-                "for a container",
-                [
-                    inside(IP_SADDR, self.range.into()),
-                    macs.concat(),
-                    send(capture),
-                ],
-            ),
+            Rule::new("not for a container")
+                .ip_daddr_not(range)
+                .accept(),
+            Rule::new("not IPv4").ether_type_not(IPV4).accept(),
+            Rule::new("not from a neighbour")
+                .iiftype_ether()
+                .not_in_set(ETHER_SADDR, NEIGHBOURS)
+                .accept(),
+            // Swapping the two addresses leaves the IPv4 and UDP checksums valid.
+            Rule::new("reflect a probe")
+                .ip_saddr(first)
+                .ip_daddr(last)
+                .set(IP_SADDR, last)
+                .set(IP_DADDR, first)
+                .set_from(ETHER_DADDR, ETHER_SADDR)
+                .set(ETHER_SADDR, redirects.nic_mac.octets())
+                .fwd_to(redirects.nic),
+            // The EtherType becomes ARP, because the router's probe socket receives nothing else.
+            Rule::new("probe reply")
+                .ip_saddr(last)
+                .ip_daddr(first)
+                .set(ETHER_DADDR, self.device.octets())
+                .set(ETHER_TYPE, ARP)
+                .fwd_to(redirects.capture),
+            // Rebuild both container MAC addresses: write the two `0a:58` prefixes at once, then
+            // copy the matching IPv4 address after each prefix.
+            Rule::new("for a container")
+                .ip_saddr(range)
+                .set(ETHER_ADDRESSES.first(8), [high, low, 0, 0, 0, 0, high, low])
+                .set_from(ETHER_DADDR.last(4), IP_DADDR)
+                .set_from(ETHER_SADDR.last(4), IP_SADDR)
+                .fwd_to(redirects.capture),
         ]
     }
 }
@@ -332,16 +296,4 @@ pub(crate) fn neighbours(table: &Table) -> BTreeSet<MacAddr> {
         }
     };
     elements.filter_map(mac).collect()
-}
-
-fn rule<const N: usize>(comment: &str, parts: [Vec<Expression>; N]) -> Rule {
-    Rule {
-        expressions: parts.concat().into(),
-        comment: comment.into(),
-    }
-}
-
-/// Forwards the packet to the interface with this ifindex (`fwd to`).
-fn send(index: u32) -> Vec<Expression> {
-    vec![IP_DADDR, Expression::Ifindex(index), Expression::Fwd]
 }

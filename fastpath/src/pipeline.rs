@@ -4,8 +4,8 @@
 //! The kernel runs all `nat` chains of a hook together, at priority -100 or 100. Their own
 //! priorities order them only among each other.
 
-use weft_nftables::builder::Hook;
-use weft_nftables::{Chain, CtKey, Expression, Family, Meta, Rule};
+use weft_nftables::field::META_MARK;
+use weft_nftables::{Chain, Family, Hook, Label, Rule, RuleBuilder};
 
 use crate::names::{BridgeName, stable_hash};
 
@@ -211,39 +211,6 @@ impl BaseChain {
     }
 }
 
-/// One of the 128 label bits of a conntrack entry.
-#[derive(Debug, Clone, Copy)]
-pub struct Label(pub u16);
-
-impl Label {
-    pub(crate) fn set(self) -> Vec<Expression> {
-        vec![
-            Expression::Value(self.bits()),
-            Expression::SetCt(CtKey::Labels),
-        ]
-    }
-
-    pub(crate) fn is_set(self) -> Vec<Expression> {
-        vec![
-            Expression::Ct(CtKey::Labels),
-            Expression::Masked(self.bits()),
-            Expression::IsNot(vec![0; 16]),
-        ]
-    }
-
-    pub(crate) fn is_unset(self) -> Vec<Expression> {
-        vec![
-            Expression::Ct(CtKey::Labels),
-            Expression::Masked(self.bits()),
-            Expression::Is(vec![0; 16]),
-        ]
-    }
-
-    fn bits(self) -> Vec<u8> {
-        (1_u128 << self.0).to_le_bytes().into()
-    }
-}
-
 /// The bits of a mark that say what it is for, and on which bridge.
 pub(crate) const BRIDGE_BITS: u32 = 0xffff_0000;
 
@@ -263,25 +230,16 @@ fn hash_of(bridge: &BridgeName) -> u32 {
     u32::from(stable_hash(bridge.as_str().as_bytes()).to_be_bytes()[1]) << 16
 }
 
-/// Matches packets whose mark has this 16-bit prefix.
-pub(crate) fn has_mark(prefix: u32) -> Vec<Expression> {
-    let bits = Expression::Masked(BRIDGE_BITS.to_ne_bytes().into());
-    vec![
-        Expression::Meta(Meta::Mark),
-        bits,
-        Expression::Is(prefix.to_ne_bytes().into()),
-    ]
+/// Lets a rule match the marks of one bridge.
+pub(crate) trait MarkExt {
+    /// `meta mark & 0xffff0000 == <prefix>`, for a prefix from [`marks_of`] or [`route_marks_of`].
+    fn mark_prefix(self, prefix: u32) -> Self;
 }
 
-pub(crate) fn is_mark(mark: u32) -> Vec<Expression> {
-    Expression::Meta(Meta::Mark).is(mark.to_ne_bytes())
-}
-
-pub(crate) fn set_mark(mark: u32) -> Vec<Expression> {
-    vec![
-        Expression::Value(mark.to_ne_bytes().into()),
-        Expression::SetMark,
-    ]
+impl MarkExt for RuleBuilder {
+    fn mark_prefix(self, prefix: u32) -> Self {
+        self.bits_eq(META_MARK, BRIDGE_BITS, prefix)
+    }
 }
 
 #[cfg(test)]

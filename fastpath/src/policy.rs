@@ -64,10 +64,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use weft_nftables::builder::{IpVersion, accept, goto, is, is_state, rule};
-use weft_nftables::field::{TH_DPORT, TH_SPORT};
+use weft_nftables::field::{Field, TH_DPORT, TH_SPORT};
 use weft_nftables::{
-    Chain, CtKey, Element, Expression, Family, Key, Meta, Rule, Set, Table, TableChange, TableId,
+    Chain, Element, Family, IpVersion, Key, Rule, RuleBuilder, Set, Table, TableChange, TableId,
     state,
 };
 use weft_policy::{Direction, Policies};
@@ -416,34 +415,26 @@ fn packets_table(
     isolated: &[Isolated<'_>],
     mut table: Table,
 ) -> Table {
-    let elsewhere = accept(
-        "another network",
-        interfaces(&Expression::NotIn(BRIDGES.to_owned())),
-    );
-    let mut forward = vec![elsewhere];
+    let mut forward = vec![
+        Rule::new("another network")
+            .iifname_not_in(BRIDGES)
+            .oifname_not_in(BRIDGES)
+            .accept(),
+    ];
     forward.extend(aliases::add_to(&mut table, members));
-    forward.push(rule(
-        "no cached verdict",
-        vec![Expression::Jump(EVALUATE.to_owned())],
-    ));
-    table
-        .chains
-        .insert(FORWARD.to_owned(), pipeline::POLICY_FORWARD.with(forward));
-    table
-        .sets
-        .insert(BRIDGES.to_owned(), bridges(bridge, isolated));
-    add_chain(&mut table, EVALUATE, evaluate());
+    forward.push(Rule::new("no cached verdict").jump(EVALUATE));
+    table.add_chain(FORWARD, pipeline::POLICY_FORWARD.with(forward));
+    table.add_set(BRIDGES, bridges(bridge, isolated));
+
+    table.add_chain(EVALUATE, Chain::regular(evaluate()));
     for sender in End::ALL {
-        let rules = [
-            look_up(Direction::Egress, sender),
-            look_up(Direction::Ingress, sender),
-        ]
-        .concat();
-        add_chain(&mut table, &sender.chain(), rules);
+        let mut rules = Vec::from(look_up(Direction::Egress, sender));
+        rules.extend(look_up(Direction::Ingress, sender));
+        table.add_chain(sender.chain(), Chain::regular(rules));
     }
     for kind in PacketKind::ALL {
         for direction in Direction::ALL {
-            table.sets.insert(
+            table.add_set(
                 kind.name(direction.as_str()),
                 map(isolated, direction, kind),
             );
@@ -451,51 +442,38 @@ fn packets_table(
         }
     }
     for ip in IpVersion::ALL {
-        table.sets.insert(ip.name("itself"), itself(isolated, ip));
+        table.add_set(ip.name("itself"), itself(isolated, ip));
     }
     hairpin::add_to(&mut table);
     icmp::add_to(&mut table, ranges);
     midstream::add_to(&mut table);
-    let output = [
-        host::add_to(&mut table, isolated),
-        to_backends(isolated, &mut table),
-        ipvs_rules(),
-    ]
-    .concat();
-    table
-        .chains
-        .insert("output".to_owned(), pipeline::POLICY_OUTPUT.with(output));
+
+    let mut output = host::add_to(&mut table, isolated);
+    output.extend(to_backends(isolated, &mut table));
+    output.extend(ipvs_rules());
+    table.add_chain("output", pipeline::POLICY_OUTPUT.with(output));
     with_counters(table)
 }
 
 /// Returns the rules of the chain `evaluate`, which dispatch on the kind of packet.
 fn evaluate() -> Vec<Rule> {
-    let [to, back] = End::ALL.map(|sender| goto(&sender.chain()));
-    let answer = rule(
-        "reply",
-        vec![Expression::Ct(CtKey::Direction), is(&[1]), back],
-    );
-    [
-        hairpin::dispatch_rules(),
-        icmp::dispatch_rules(),
-        midstream::dispatch_rules(),
-        vec![answer, rule("to the server", vec![to])],
-    ]
-    .concat()
+    let mut rules = hairpin::dispatch_rules();
+    rules.extend(icmp::dispatch_rules());
+    rules.extend(midstream::dispatch_rules());
+    rules.push(Rule::new("reply").ct_reply().goto(&End::Server.chain()));
+    rules.push(Rule::new("to the server").goto(&End::Client.chain()));
+    rules
 }
 
 /// Returns the rules that look up a container's policy chain by address and jump to it. Egress uses
 /// the client's address, and ingress the server's.
 fn look_up(direction: Direction, sender: End) -> [Rule; 2] {
+    let name = direction.as_str();
     IpVersion::ALL.map(|ip| {
-        let (kind, name) = (PacketKind { ip, sender }, direction.as_str());
-        ip.restrict(rule(
-            name,
-            vec![
-                kind.address(End::own(direction)),
-                Expression::VerdictMap(kind.name(name)),
-            ],
-        ))
+        let kind = PacketKind { ip, sender };
+        Rule::new(name)
+            .nfproto(ip)
+            .vmap(kind.address(End::own(direction)), &kind.name(name))
     })
 }
 
@@ -584,11 +562,13 @@ fn to_backends(isolated: &[Isolated<'_>], table: &mut Table) -> Vec<Rule> {
             .any(|address| IpVersion::of(*address) == ip)
         {
             let set = conditions::add_addresses(&mut table.sets, "backends", ip, backends.clone());
-            let is_backend = vec![ip.destination(), Expression::In(set)];
-            rules.push(ip.restrict(rule(
-                "to a backend",
-                [is_backend, evaluate_client()].concat(),
-            )));
+            rules.push(
+                Rule::new("to a backend")
+                    .nfproto(ip)
+                    .ip_daddr_in(ip, &set)
+                    .with(is_from_client)
+                    .jump(&End::Client.chain()),
+            );
         }
     }
     rules
@@ -598,41 +578,16 @@ fn to_backends(isolated: &[Isolated<'_>], table: &mut Table) -> Vec<Rule> {
 /// because IPVS sends them through the `forward` hook.
 fn ipvs_rules() -> Vec<Rule> {
     vec![
-        rule(
-            "from this host",
-            vec![
-                Expression::SourceType,
-                Expression::this_host(),
-                Expression::Accept,
-            ],
-        ),
-        rule("forwarded by IPVS", evaluate_client()),
+        Rule::new("from this host").fib_saddr_local().accept(),
+        Rule::new("forwarded by IPVS")
+            .with(is_from_client)
+            .jump(&End::Client.chain()),
     ]
 }
 
-/// Returns the expressions that send client-to-server packets (conntrack direction `original`) to
-/// policy evaluation.
-fn evaluate_client() -> Vec<Expression> {
-    let to_server = vec![
-        Expression::Ct(CtKey::Direction),
-        Expression::Is(vec![0]),
-        Expression::Jump(End::Client.chain()),
-    ];
-    [is_state(state::NEW | state::ESTABLISHED), to_server].concat()
-}
-
-/// Matches if both the input and the output interface meet `condition`.
-fn interfaces(condition: &Expression) -> Vec<Expression> {
-    let both = [Meta::InterfaceIn, Meta::InterfaceOut];
-    both.map(|interface| [Expression::Meta(interface), condition.clone()])
-        .concat()
-}
-
-/// Adds a regular (non-base) chain.
-fn add_chain(table: &mut Table, name: &str, rules: Vec<Rule>) {
-    table
-        .chains
-        .insert(name.to_owned(), Chain { base: None, rules });
+/// Matches the packets that the client of a connection sends, but no ICMP errors about it.
+fn is_from_client(rule: RuleBuilder) -> RuleBuilder {
+    rule.ct_state(state::NEW | state::ESTABLISHED).ct_original()
 }
 
 /// The IP version of a packet, and whether the client or the server sent it. These determine the
@@ -668,9 +623,8 @@ impl PacketKind {
         format!("{}-{}", self.ip.name(stem), self.sender.word())
     }
 
-    /// Returns the expression that loads the client's or the server's address from a packet of this
-    /// kind.
-    fn address(self, end: End) -> Expression {
+    /// Returns the field with the client's or the server's address in a packet of this kind.
+    fn address(self, end: End) -> Field {
         if end == self.sender {
             self.ip.source()
         } else {
@@ -721,8 +675,8 @@ impl End {
         format!("ends-{}", self.word())
     }
 
-    /// Returns the expression that loads this end's port from a packet sent by `sender`.
-    fn port(self, sender: Self) -> Expression {
+    /// Returns the field with this end's port in a packet sent by `sender`.
+    fn port(self, sender: Self) -> Field {
         if self == sender { TH_SPORT } else { TH_DPORT }
     }
 }

@@ -7,9 +7,10 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
-use crate::builder::{Hook, IpVersion};
 use crate::decode::{self, address};
+use crate::hook::Hook;
 use crate::io::socket::Socket;
+use crate::ip_version::IpVersion;
 use crate::uapi::{NFT_MSG_GETCHAIN, NFTA_CHAIN_TABLE};
 use crate::wire::{attribute, text};
 

@@ -6,9 +6,9 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use crate::builder::IpVersion;
 use crate::elements::Elements;
 use crate::encode::{MILLISECONDS, ct_key, known_states, meta_key, payload_base, register};
+use crate::ip_version::IpVersion;
 use crate::keys::{element, key};
 use crate::nat::{self, NatMap, Translation};
 use crate::table::{

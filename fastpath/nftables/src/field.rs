@@ -1,37 +1,59 @@
-//! The fields of a packet, under the names that `nft` prints.
-//!
-//! ```
-//! use weft_nftables::builder::{accept, within};
-//! use weft_nftables::ether_type::IPV4;
-//! use weft_nftables::field::{ETHER_TYPE, IP_DADDR, OIFNAME, concat};
-//!
-//! // ether type ip oifname . ip daddr @own accept
-//! accept("to its address", [ETHER_TYPE.is(IPV4), concat([OIFNAME, IP_DADDR], within("own"))].concat());
-//! ```
-//!
-//! **Match the protocol first.** The kernel stores only offsets, and `nft` finds a field's name
-//! from the earlier matches of the same rule. Without them it prints an integer such as
-//! `@nh,128,32`, and cannot load a rule that looks this up among addresses.
+//! The fields that a [rule](crate::RuleBuilder) can match or set, under the names that `nft`
+//! prints.
 
-use std::net::{Ipv4Addr, Ipv6Addr};
-
-use crate::builder::within;
+use crate::ip_version::IpVersion;
 use crate::table::Header::{Link, Network, Transport};
-use crate::table::{Expression, Header, Meta};
+use crate::table::{CtDirection, CtKey, Expression, Header, Meta};
 
-/// An expression that loads a field.
-pub type Field = Expression;
+/// A field of a packet, of its metadata or of its conntrack entry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Field(Source);
+
+/// Where the kernel finds a field.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Source {
+    Payload {
+        header: Header,
+        offset: u32,
+        length: u32,
+    },
+    Meta(Meta),
+    Ct(CtKey),
+    CtSaddr(CtDirection, IpVersion),
+    CtOriginalDaddr(IpVersion),
+    SaddrType,
+    DaddrType,
+}
 
 /// The name of the input interface.
-pub const IIFNAME: Field = Expression::Meta(Meta::InterfaceIn);
+pub const IIFNAME: Field = meta(Meta::InterfaceIn);
 /// The name of the output interface.
-pub const OIFNAME: Field = Expression::Meta(Meta::InterfaceOut);
+pub const OIFNAME: Field = meta(Meta::InterfaceOut);
 /// The EtherType behind a VLAN tag, if there is one.
-pub const META_PROTOCOL: Field = Expression::Meta(Meta::EtherType);
+pub const META_PROTOCOL: Field = meta(Meta::EtherType);
 /// The IP protocol number, behind any IPv6 extension headers.
-pub const META_L4PROTO: Field = Expression::Meta(Meta::Protocol);
+pub const META_L4PROTO: Field = meta(Meta::Protocol);
 /// The packet mark.
-pub const META_MARK: Field = Expression::Meta(Meta::Mark);
+pub const META_MARK: Field = meta(Meta::Mark);
+/// The length in bytes, from the network header on.
+pub const META_LENGTH: Field = meta(Meta::Length);
+/// The link group of the input interface.
+pub const IIFGROUP: Field = meta(Meta::GroupIn);
+/// The link group of the output interface.
+pub const OIFGROUP: Field = meta(Meta::GroupOut);
+pub(crate) const IIFTYPE: Field = meta(Meta::LinkType);
+pub(crate) const META_NFPROTO: Field = meta(Meta::Family);
+pub(crate) const META_PKTTYPE: Field = meta(Meta::PacketType);
+
+/// The connection mark.
+pub const CT_MARK: Field = Field(Source::Ct(CtKey::Mark));
+pub(crate) const CT_STATE: Field = Field(Source::Ct(CtKey::State));
+pub(crate) const CT_STATUS: Field = Field(Source::Ct(CtKey::Status));
+pub(crate) const CT_DIRECTION: Field = Field(Source::Ct(CtKey::Direction));
+pub(crate) const CT_LABEL: Field = Field(Source::Ct(CtKey::Labels));
+
+pub(crate) const FIB_SADDR_TYPE: Field = Field(Source::SaddrType);
+pub(crate) const FIB_DADDR_TYPE: Field = Field(Source::DaddrType);
 
 /// The destination MAC address.
 pub const ETHER_DADDR: Field = payload(Link, 0, 6);
@@ -99,93 +121,28 @@ pub const ARP_EXCESS: Field = payload(Network, 46, 1);
 /// The destination MAC address, followed by the source.
 pub const ETHER_ADDRESSES: Field = payload(Link, 0, 12);
 
+const fn meta(key: Meta) -> Field {
+    Field(Source::Meta(key))
+}
+
 const fn payload(header: Header, offset: u32, length: u32) -> Field {
-    Expression::Payload {
+    Field(Source::Payload {
         header,
         offset,
         length,
-    }
-}
-
-/// A constant that a field can hold.
-pub trait Value {
-    /// Returns the constant in network byte order.
-    fn into_bytes(self) -> Vec<u8>;
-}
-
-impl Value for u8 {
-    fn into_bytes(self) -> Vec<u8> {
-        vec![self]
-    }
-}
-
-impl Value for u16 {
-    fn into_bytes(self) -> Vec<u8> {
-        self.to_be_bytes().into()
-    }
-}
-
-impl<const N: usize> Value for [u8; N] {
-    fn into_bytes(self) -> Vec<u8> {
-        self.into()
-    }
-}
-
-impl Value for Ipv4Addr {
-    fn into_bytes(self) -> Vec<u8> {
-        self.octets().into()
-    }
-}
-
-impl Value for Ipv6Addr {
-    fn into_bytes(self) -> Vec<u8> {
-        self.octets().into()
-    }
-}
-
-/// An interface name. Its trailing NUL keeps longer names from matching.
-impl Value for &str {
-    fn into_bytes(self) -> Vec<u8> {
-        [self.as_bytes(), &[0]].concat()
-    }
+    })
 }
 
 impl Field {
-    /// Matches if the field has this value.
-    pub fn is(self, value: impl Value) -> Vec<Self> {
-        vec![self, Self::Is(value.into_bytes())]
+    /// `ct original ip saddr` is the client before SNAT, and `ct reply ip saddr` is the server
+    /// after DNAT.
+    pub fn ct_saddr(direction: CtDirection, version: IpVersion) -> Self {
+        Self(Source::CtSaddr(direction, version))
     }
 
-    /// Matches if the field has another value.
-    pub fn is_not(self, value: impl Value) -> Vec<Self> {
-        vec![self, Self::IsNot(value.into_bytes())]
-    }
-
-    /// Matches if the bits that `mask` selects have this value.
-    pub fn has_bits<V: Value>(self, mask: V, value: V) -> Vec<Self> {
-        vec![
-            self,
-            Self::Masked(mask.into_bytes()),
-            Self::Is(value.into_bytes()),
-        ]
-    }
-
-    /// Matches if the field is in the named set.
-    pub fn within(self, set: &str) -> Vec<Self> {
-        vec![self, within(set)]
-    }
-
-    /// Matches if the field is not in the named set.
-    pub fn not_within(self, set: &str) -> Vec<Self> {
-        vec![self, Self::NotIn(set.to_owned())]
-    }
-
-    /// Matches if a header field begins with these bytes.
-    pub fn starts_with(self, prefix: &[u8]) -> Vec<Self> {
-        vec![
-            self.first(u32::try_from(prefix.len()).unwrap_or(u32::MAX)),
-            Self::Is(prefix.to_vec()),
-        ]
+    /// `ct original ip daddr`: the address to which the client has sent, before DNAT.
+    pub fn ct_original_daddr(version: IpVersion) -> Self {
+        Self(Source::CtOriginalDaddr(version))
     }
 
     /// Returns the first bytes of a header field.
@@ -202,73 +159,97 @@ impl Field {
         payload(header, offset + length - bytes, bytes)
     }
 
-    /// Overwrites a header field with a constant. Only [`IP_TTL`] has its checksum updated.
-    pub fn set(self, value: impl Value) -> Vec<Self> {
-        vec![Self::Value(value.into_bytes()), self.store()]
-    }
-
-    /// Overwrites a header field with what the rule has just loaded.
-    #[must_use]
-    pub fn store(self) -> Self {
-        let (header, offset, length) = self.position();
-        if self == IP_TTL {
-            Self::SetTtl
-        } else {
-            Self::Write {
-                header,
-                offset,
-                length,
-            }
-        }
-    }
-
     /// Returns the header of a field, and its offset and length in bytes.
-    pub(crate) fn position(&self) -> (Header, u32, u32) {
-        let Self::Payload {
+    pub(crate) fn position(self) -> (Header, u32, u32) {
+        let Source::Payload {
             header,
             offset,
             length,
-        } = *self
+        } = self.0
         else {
             unreachable!("{self:?} is not a field of a header")
         };
         (header, offset, length)
     }
 
-    /// Returns how many bytes the field takes in a concatenation.
-    fn width(&self) -> u32 {
-        if matches!(self, Self::Meta(Meta::InterfaceIn | Meta::InterfaceOut)) {
-            16
-        } else if matches!(self, Self::Meta(_)) {
-            4
-        } else {
-            self.position().2.next_multiple_of(4)
+    pub(crate) fn is_in_header(self) -> bool {
+        matches!(self.0, Source::Payload { .. })
+    }
+
+    /// Returns the expression that loads the field into the register.
+    pub(crate) fn load(self) -> Expression {
+        match self.0 {
+            Source::Payload {
+                header,
+                offset,
+                length,
+            } => Expression::Payload {
+                header,
+                offset,
+                length,
+            },
+            Source::Meta(key) => Expression::Meta(key),
+            Source::Ct(key) => Expression::Ct(key),
+            Source::CtSaddr(direction, version) => Expression::CtSource {
+                reply: direction == CtDirection::Reply,
+                ipv6: version == IpVersion::V6,
+            },
+            Source::CtOriginalDaddr(version) => Expression::CtOriginalDestination {
+                ipv6: version == IpVersion::V6,
+            },
+            Source::SaddrType => Expression::SourceType,
+            Source::DaddrType => Expression::DestinationType,
+        }
+    }
+
+    /// Returns the expression that loads the field `at` bytes into a concatenated key.
+    pub(crate) fn load_at(self, at: u32) -> Expression {
+        if at == 0 {
+            return self.load();
+        }
+        if self == META_MARK {
+            return Expression::ConcatMark(at);
+        }
+        let (header, offset, length) = self.position();
+        Expression::ConcatPayload {
+            at,
+            header,
+            offset,
+            length,
+        }
+    }
+
+    /// Returns the expression that overwrites the field with the register.
+    pub(crate) fn store(self) -> Expression {
+        match self {
+            META_MARK => Expression::SetMark,
+            IP_TTL => Expression::SetTtl,
+            Self(Source::Ct(key)) => Expression::SetCt(key),
+            _ => {
+                let (header, offset, length) = self.position();
+                Expression::Write {
+                    header,
+                    offset,
+                    length,
+                }
+            }
+        }
+    }
+
+    /// Returns how many bytes the field takes in a concatenated key.
+    pub(crate) fn width(self) -> u32 {
+        match self.0 {
+            Source::Payload { length, .. } => length.next_multiple_of(4),
+            Source::Meta(Meta::InterfaceIn | Meta::InterfaceOut) | Source::Ct(CtKey::Labels) => 16,
+            Source::CtSaddr(_, version) | Source::CtOriginalDaddr(version) => version.length(),
+            Source::Meta(_) | Source::Ct(_) | Source::SaddrType | Source::DaddrType => 4,
         }
     }
 }
 
-/// Concatenates fields (`a . b`) into the key of `operation`, which looks up or updates a set. All
-/// but the first must be header fields or [`META_MARK`].
-pub fn concat(fields: impl IntoIterator<Item = Field>, operation: Expression) -> Vec<Expression> {
-    let mut expressions = Vec::new();
-    let mut at = 0;
-    for field in fields {
-        let width = field.width();
-        expressions.push(if at == 0 {
-            field
-        } else if field == META_MARK {
-            Expression::ConcatMark(at)
-        } else {
-            let (header, offset, length) = field.position();
-            Expression::ConcatPayload {
-                at,
-                header,
-                offset,
-                length,
-            }
-        });
-        at += width;
+/// A single field is a key too.
+impl AsRef<[Self]> for Field {
+    fn as_ref(&self) -> &[Self] {
+        std::slice::from_ref(self)
     }
-    expressions.push(operation);
-    expressions
 }

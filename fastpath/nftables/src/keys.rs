@@ -2,10 +2,10 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use crate::builder::{IpVersion, octets};
 use crate::decode::address;
 use crate::encode::{INTERFACE, payload_base, userdata};
 use crate::field::{ETHER_DADDR, Field, IP_DADDR, NDP_MAC, NDP_TARGET};
+use crate::ip_version::{IpVersion, octets};
 use crate::table::{Element, Key};
 use crate::uapi::*;
 use crate::wire::until_zero;

@@ -20,8 +20,10 @@
 //!
 //! ```text
 //! table change plan   the model: tables, chains, rules, sets, and the diff between two tables
-//! builder nat         helpers that build rules and NAT maps
-//! field               the fields of a packet, with the numbers in `ether_type` and `protocol`
+//! builder             builds a rule from left to right, as `nft` prints it
+//! field value         what a rule compares, with the numbers in `ether_type` and `protocol`
+//! hook ip_version     base chains, and what differs between IPv4 and IPv6
+//! nat                 DNAT maps
 //! conntrack           lists and deletes conntrack entries
 //! connection          reconciles one table that the caller owns
 //! io/revisions        which tables other processes have changed
@@ -50,7 +52,7 @@
 
 #![forbid(unsafe_code)]
 
-pub mod builder;
+mod builder;
 mod chain;
 mod change;
 mod connection;
@@ -61,7 +63,9 @@ mod encode;
 mod error;
 pub mod ether_type;
 pub mod field;
+mod hook;
 mod io;
+mod ip_version;
 mod keys;
 mod list;
 mod module;
@@ -71,19 +75,24 @@ pub mod protocol;
 mod table;
 pub mod trace;
 mod uapi;
+mod value;
 mod wire;
 
+pub use builder::RuleBuilder;
 pub use chain::{ForeignChain, FoundChain};
 pub use change::TableChange;
 pub use connection::{Connection, Ownership, Session};
 pub use conntrack::{Conntrack, Flow};
 pub use elements::Elements;
 pub use error::Error;
+pub use hook::Hook;
 pub use io::revisions::NOTIFICATION_GROUPS;
+pub use ip_version::{IpVersion, octets};
 pub use list::TableList;
 pub use module::request_bridge_netfilter;
 pub use nat::{NatMap, Translation};
 pub use table::{
-    Base, Bound, Chain, Count, CtKey, Element, Expression, Family, Header, Key, Limit, Meta, Rule,
-    Set, Table, TableId, TableState, state,
+    Base, Bound, Chain, Count, CtDirection, CtKey, Element, Expression, Family, Header, Key, Limit,
+    Meta, Rule, Set, Table, TableId, TableState, state, status,
 };
+pub use value::{IpPattern, Label, Pattern, Value};

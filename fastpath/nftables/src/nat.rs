@@ -8,10 +8,9 @@
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 
-use crate::builder::{IpVersion, octets};
 use crate::decode::address;
 use crate::encode::register;
-use crate::field::{META_L4PROTO, TH_DPORT, concat};
+use crate::ip_version::{IpVersion, octets};
 use crate::keys::pair;
 use crate::table::{Element, Expression, Key, Set};
 use crate::uapi::*;
@@ -70,28 +69,6 @@ impl NatMap {
             flags: NFT_SET_MAP,
             ..Set::new(Key::Nat(self), fitting.map(Element::Translation).collect())
         }
-    }
-
-    /// Returns the expressions that look up the packet's destination in the map `name` and apply
-    /// DNAT on a hit.
-    pub fn translate(self, name: &str) -> Vec<Expression> {
-        let Self {
-            version,
-            by_address,
-        } = self;
-        let key = [META_L4PROTO, TH_DPORT]
-            .into_iter()
-            .chain(by_address.then(|| version.destination()));
-        let lookup = concat(key, Expression::MapLookup(name.to_owned()));
-        [
-            version.only(),
-            lookup,
-            vec![Expression::Dnat {
-                version,
-                with_port: true,
-            }],
-        ]
-        .concat()
     }
 
     fn address_type(self) -> u32 {

@@ -12,10 +12,10 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
-use crate::builder::IpVersion;
 use crate::elements::Elements;
+use crate::ip_version::IpVersion;
 use crate::nat::{NatMap, Translation};
-use crate::uapi::{NFT_SET_EVAL, NFT_SET_INTERVAL, NFT_SET_MAP, NFT_SET_TIMEOUT, RTN_LOCAL};
+use crate::uapi::{NFT_SET_EVAL, NFT_SET_INTERVAL, NFT_SET_MAP, NFT_SET_TIMEOUT};
 
 /// Identifies a table by family and name.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -115,6 +115,18 @@ pub struct Table {
     pub sets: BTreeMap<String, Set>,
 }
 
+impl Table {
+    /// Adds a chain, or replaces the one with this name.
+    pub fn add_chain(&mut self, name: impl Into<String>, chain: Chain) {
+        self.chains.insert(name.into(), chain);
+    }
+
+    /// Adds a set, or replaces the one with this name.
+    pub fn add_set(&mut self, name: impl Into<String>, set: Set) {
+        self.sets.insert(name.into(), set);
+    }
+}
+
 /// A chain of rules.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct Chain {
@@ -126,6 +138,14 @@ pub struct Chain {
 }
 
 impl Chain {
+    /// Returns a chain without a hook.
+    pub fn regular(rules: impl Into<Vec<Rule>>) -> Self {
+        Self {
+            base: None,
+            rules: rules.into(),
+        }
+    }
+
     /// Whether adding this chain affects traffic at once: it has a hook, or a `ct` expression that
     /// enables conntrack.
     pub(crate) fn takes_effect(&self) -> bool {
@@ -188,11 +208,9 @@ pub enum Expression {
     ConcatMark(u32),
     /// Loads the next value of a counter that cycles from 0 to N - 1 (`numgen inc mod N`).
     RoundRobin(u32),
-    /// Loads the destination's address type (`fib daddr type`), for matches such as
-    /// [`Expression::this_host`].
+    /// Loads the destination's address type (`fib daddr type`).
     DestinationType,
-    /// Loads the source's address type (`fib saddr type`), for matches such as
-    /// [`Expression::this_host`].
+    /// Loads the source's address type (`fib saddr type`).
     SourceType,
     /// Loads a field of the packet's conntrack entry (`ct`).
     Ct(CtKey),
@@ -304,13 +322,6 @@ pub enum Expression {
     Other(String),
 }
 
-impl Expression {
-    /// Matches if the address type in the register is `local` (`RTN_LOCAL`).
-    pub fn this_host() -> Self {
-        Self::Is(RTN_LOCAL.to_ne_bytes().to_vec())
-    }
-}
-
 /// A packet rate limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Limit {
@@ -320,6 +331,17 @@ pub struct Limit {
     pub seconds: u64,
     /// The burst size, in packets.
     pub burst: u32,
+}
+
+impl Limit {
+    /// `<packets>/second burst <burst> packets`
+    pub const fn per_second(packets: u32, burst: u32) -> Self {
+        Self {
+            packets: packets as u64,
+            seconds: 1,
+            burst,
+        }
+    }
 }
 
 /// A `meta` key: packet metadata that is not part of any header.
@@ -363,6 +385,27 @@ pub enum CtKey {
     Mark,
     /// The 128 connection label bits.
     Labels,
+}
+
+/// The values of [`CtKey::Direction`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CtDirection {
+    /// From the client to the server.
+    Original = 0,
+    /// From the server to the client.
+    Reply = 1,
+}
+
+/// The bits of [`CtKey::Status`] (`IPS_*`).
+pub mod status {
+    /// The connection is related to another, whose helper has expected it.
+    pub const EXPECTED: u32 = 1;
+    /// The entry is in the conntrack table, because its first packet has passed all hooks.
+    pub const CONFIRMED: u32 = 1 << 3;
+    /// The source of the connection is translated.
+    pub const SNAT: u32 = 1 << 4;
+    /// The destination of the connection is translated.
+    pub const DNAT: u32 = 1 << 5;
 }
 
 /// The bits of [`CtKey::State`].
@@ -424,6 +467,31 @@ impl Set {
             size: 0,
             elements,
         }
+    }
+
+    /// A static set of those `addresses` that have this IP version.
+    pub fn addresses<'a>(
+        version: IpVersion,
+        addresses: impl IntoIterator<Item = &'a IpAddr>,
+    ) -> Self {
+        let elements = addresses
+            .into_iter()
+            .filter(|address| IpVersion::of(**address) == version)
+            .map(|address| Element::Address(*address));
+        Self::new(version.key(), elements.collect())
+    }
+
+    /// A static set of interface names.
+    pub fn interfaces(names: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        let elements = names
+            .into_iter()
+            .map(|name| Element::Interface(name.into()));
+        Self::new(Key::Interface, elements.collect())
+    }
+
+    /// A static set of ports.
+    pub fn ports(ports: impl IntoIterator<Item = u16>) -> Self {
+        Self::new(Key::Port, ports.into_iter().map(Element::Port).collect())
     }
 
     /// A verdict map that jumps to chains. Its elements are [`Element::Chain`].

@@ -19,7 +19,7 @@ mod ruleset;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-pub use crate::builder::Hook;
+pub use crate::hook::Hook;
 use crate::table::Family;
 pub use legacy::LegacyTable;
 pub use packet::{Interface, Packet, Transport};

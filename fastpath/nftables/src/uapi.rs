@@ -168,8 +168,10 @@ pub(crate) const NFTA_FIB_F_IIF: u32 = 8;
 pub(crate) const NFTA_FIB_F_DADDR: u32 = 2;
 pub(crate) const NFT_NAT_SNAT: u32 = 0;
 pub(crate) const NFT_NAT_DNAT: u32 = 1;
-/// `RTN_LOCAL` of `linux/rtnetlink.h`.
+/// The address types of `linux/rtnetlink.h`.
+pub(crate) const RTN_UNICAST: u32 = 1;
 pub(crate) const RTN_LOCAL: u32 = 2;
+pub(crate) const RTN_UNREACHABLE: u32 = 7;
 pub(crate) const NFT_CMP_EQ: u32 = 0;
 pub(crate) const NFT_CMP_NEQ: u32 = 1;
 pub(crate) const NFT_CMP_LTE: u32 = 3;

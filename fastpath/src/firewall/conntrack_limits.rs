@@ -24,23 +24,21 @@
 //! **Why not always apply the limits?** The rules would enable conntrack on hosts that do not need
 //! it, and would throttle a busy proxy although the conntrack table has free entries.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use weft_nftables::builder::{IpVersion, goto, is, rule, within};
 use weft_nftables::{
-    Chain, CtKey, Element, Expression, Family, Key, Limit, Meta, Set, Table, TableChange, TableId,
+    Chain, Family, IpVersion, Limit, Rule, Set, Table, TableChange, TableId, status,
 };
 use weft_problem::DropReason;
 use weft_problem::{Code, Command, Problem, Remedy};
 
-use crate::drops::{Blame, with_counters};
+use crate::drops::{Blame, DropExt as _, with_counters};
 use crate::names::{BridgeName, table_name};
 use crate::pipeline;
 
 const WHAT: &str = "conntrack limits";
-/// `IPS_CONFIRMED`: the entry is in the conntrack table.
-const CONFIRMED: u32 = 1 << 3;
+const PER_SOURCE: &str = "per_source";
 /// How long conntrack keeps a closed TCP connection, in seconds.
 const TIME_WAIT: u32 = 120;
 /// The highest per-source connection limit that is ever applied. The cap keeps `ct count` cheap: it
@@ -97,62 +95,40 @@ impl ConntrackLimits {
     }
 
     fn table(self, bridge: &BridgeName, other_addresses: &BTreeSet<IpAddr>) -> Table {
-        let first_packet = vec![
-            Expression::Ct(CtKey::Status),
-            Expression::Masked(CONFIRMED.to_ne_bytes().to_vec()),
-            is(&[0; 4]),
-        ];
-        let dispatch = |from| {
-            rule(
-                "new connection from a container",
-                [first_packet.clone(), from, vec![goto("per_source")]].concat(),
-            )
-        };
-        let mut dispatches = vec![dispatch(vec![
-            Expression::Meta(Meta::InterfaceIn),
-            is(format!("{bridge}\0").as_bytes()),
-        ])];
-        let limit = Limit {
-            packets: self.per_second().into(),
-            seconds: 1,
-            burst: self.open(),
-        };
-        let (mut rules, mut sets) = (Vec::new(), BTreeMap::new());
-        for (version, key, digit) in [(IpVersion::V4, Key::Ipv4, 4), (IpVersion::V6, Key::Ipv6, 6)]
-        {
-            let (rate, open) = (format!("rate{digit}"), format!("open{digit}"));
-            let sender = |condition| [version.only(), vec![version.source(), condition]].concat();
-            rules.push(Blame::Source.drop(
-                DropReason::ConnectionRateLimit,
-                sender(Expression::OverRate(rate.clone(), limit)),
-            ));
-            rules.push(Blame::Source.drop(
-                DropReason::ConnectionLimit,
-                sender(Expression::OverConnections(open.clone(), self.open())),
-            ));
-            sets.insert(rate, Set::dynamic(key, TIME_WAIT.into(), ADDRESSES));
-            sets.insert(open, Set::counting(key, ADDRESSES));
+        let first_packet =
+            || Rule::new("new connection from a container").ct_status_not(status::CONFIRMED);
+        let limit = Limit::per_second(self.per_second(), self.open());
 
+        let mut table = Table::default();
+        let mut prerouting = vec![first_packet().iifname(bridge.as_str()).goto(PER_SOURCE)];
+        let mut per_source = Vec::new();
+        for (ip, digit) in [(IpVersion::V4, 4), (IpVersion::V6, 6)] {
             let others = format!("others{digit}");
-            let addresses = other_addresses
-                .iter()
-                .filter(|address| address.is_ipv4() == (digit == 4));
-            dispatches.push(dispatch(sender(within(&others))));
-            sets.insert(
-                others,
-                Set::new(key, addresses.copied().map(Element::Address).collect()),
+            let rate = format!("rate{digit}");
+            let open = format!("open{digit}");
+            prerouting.push(
+                first_packet()
+                    .nfproto(ip)
+                    .ip_saddr_in(ip, &others)
+                    .goto(PER_SOURCE),
             );
+            per_source.extend([
+                Rule::new(DropReason::ConnectionRateLimit)
+                    .nfproto(ip)
+                    .rate_over(&rate, ip.source(), limit)
+                    .drop_counted(Blame::Source),
+                Rule::new(DropReason::ConnectionLimit)
+                    .nfproto(ip)
+                    .ct_count_over(&open, ip.source(), self.open())
+                    .drop_counted(Blame::Source),
+            ]);
+            table.add_set(others, Set::addresses(ip, other_addresses));
+            table.add_set(rate, Set::dynamic(ip.key(), TIME_WAIT.into(), ADDRESSES));
+            table.add_set(open, Set::counting(ip.key(), ADDRESSES));
         }
-        let prerouting = pipeline::CONNTRACK_LIMITS.with(dispatches);
-        let chains = [
-            ("prerouting".to_owned(), prerouting),
-            ("per_source".to_owned(), Chain { base: None, rules }),
-        ];
-        with_counters(Table {
-            flags: 0,
-            chains: chains.into(),
-            sets,
-        })
+        table.add_chain("prerouting", pipeline::CONNTRACK_LIMITS.with(prerouting));
+        table.add_chain(PER_SOURCE, Chain::regular(per_source));
+        with_counters(table)
     }
 }
 

@@ -29,17 +29,15 @@
 //! here. They pass, and the subnet's resets are dropped instead.
 
 use ipnet::IpNet;
-use weft_nftables::builder::{IpVersion, accept, inside, is, is_protocol};
 use weft_nftables::field::TCP_FLAGS;
 use weft_nftables::protocol::TCP;
-use weft_nftables::{CtKey, Expression, Family, Meta, Rule, Table, TableChange, TableId, state};
+use weft_nftables::{Family, Rule, Table, TableChange, TableId, state};
 use weft_problem::DropReason;
 
 use super::host_rules::HostRules;
-use crate::drops::{Blame, drop, with_counters};
-use crate::names::{BridgeName, table_name};
-use crate::nat::rules::{is_not_ours, is_ours};
-use crate::pipeline::{self, BRIDGE_BITS, marks_of};
+use crate::drops::{Blame, DropExt as _, with_counters};
+use crate::names::{BridgeName, GROUP, table_name};
+use crate::pipeline::{self, MarkExt as _, marks_of};
 use crate::vxlan::filter::Filter;
 
 const WHAT: &str = "invalid packet filter";
@@ -85,72 +83,51 @@ pub(crate) fn plan(
 }
 
 fn rules(host: &HostRules, routed: &[IpNet], bridge: &BridgeName) -> Vec<Rule> {
-    let masked = |bits: u32| Expression::Masked(bits.to_ne_bytes().into());
-    let reset = || [is_protocol(TCP), TCP_FLAGS.is(RST)].concat();
-    let egress = || {
-        vec![
-            Expression::Meta(Meta::Mark),
-            masked(BRIDGE_BITS),
-            is(&marks_of(bridge).to_ne_bytes()),
-        ]
+    let reset = || {
+        Rule::new(DropReason::InvalidReset)
+            .l4proto(TCP)
+            .eq(TCP_FLAGS, RST)
     };
-    let inbound = || [is_not_ours(Meta::GroupIn), is_ours(Meta::GroupOut)].concat();
+    let untranslated = || Rule::new(DropReason::InvalidUntranslated);
+    let egress = marks_of(bridge);
 
     let mut rules = vec![
-        accept(
-            "valid",
-            vec![
-                Expression::Ct(CtKey::State),
-                masked(state::INVALID),
-                is(&[0; 4]),
-            ],
-        ),
-        drop(
-            DropReason::InvalidReset,
-            [
-                reset(),
-                vec![Expression::SourceType, Expression::this_host()],
-            ]
-            .concat(),
-        ),
+        Rule::new("valid").ct_state_not(state::INVALID).accept(),
+        reset().fib_saddr_local().counter().drop(),
     ];
-    rules.extend(routed.iter().map(|net| {
-        Blame::Destination.drop(
-            DropReason::InvalidReset,
-            [reset(), inbound(), has(IpVersion::source, *net)].concat(),
-        )
-    }));
+    for subnet in routed {
+        rules.push(
+            reset()
+                .iifgroup_not(GROUP)
+                .oifgroup(GROUP)
+                .inet_saddr(*subnet)
+                .drop_counted(Blame::Destination),
+        );
+    }
+
     rules.extend([
-        Blame::Source.drop(
-            DropReason::InvalidUntranslated,
-            [egress(), is_not_ours(Meta::GroupIn)].concat(),
-        ),
-        accept("stays in the overlay", is_ours(Meta::GroupOut)),
-        Blame::Source.drop(DropReason::InvalidUntranslated, egress()),
+        untranslated()
+            .mark_prefix(egress)
+            .iifgroup_not(GROUP)
+            .drop_counted(Blame::Source),
+        Rule::new("stays in the overlay").oifgroup(GROUP).accept(),
+        untranslated()
+            .mark_prefix(egress)
+            .drop_counted(Blame::Source),
     ]);
-    rules.extend(
-        routed
-            .iter()
-            .map(|net| accept("to a routed subnet", has(IpVersion::destination, *net))),
-    );
-    for masquerade in host
-        .masquerade
-        .iter()
-        .chain(&host.masquerade6)
-        .filter(|one| one.outward)
-    {
-        for range in [&masquerade.range].into_iter().chain(&masquerade.earlier) {
-            rules.push(Blame::Source.drop(
-                DropReason::InvalidUntranslated,
-                [is_ours(Meta::GroupIn), has(IpVersion::source, *range)].concat(),
-            ));
+    for subnet in routed {
+        rules.push(Rule::new("to a routed subnet").inet_daddr(*subnet).accept());
+    }
+    let masquerades = host.masquerade.iter().chain(&host.masquerade6);
+    for masquerade in masquerades.filter(|masquerade| masquerade.outward) {
+        for range in masquerade.ranges() {
+            rules.push(
+                untranslated()
+                    .iifgroup(GROUP)
+                    .inet_saddr(range)
+                    .drop_counted(Blame::Source),
+            );
         }
     }
     rules
-}
-
-/// Matches packets that have this address in `network`.
-fn has(address: fn(IpVersion) -> Expression, network: IpNet) -> Vec<Expression> {
-    let version = IpVersion::of(network.addr());
-    [version.only(), inside(address(version), network)].concat()
 }

@@ -32,13 +32,9 @@
 //! translation or, for 127.0.0.1, be unroutable. Network policies run between DNAT and SNAT, and
 //! therefore see the real client and server.
 
-use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr};
 
-use weft_nftables::builder::{
-    IpVersion, accept, destination_port, goto, inside, is, is_protocol, octets, rule, within,
-};
-use weft_nftables::{Chain, Element, Expression, Key, Meta, NatMap, Rule, Set, Table};
+use weft_nftables::{Chain, IpVersion, NatMap, Rule, RuleBuilder, Set, Table};
 
 use super::{HostPort, Nat, Reserved};
 use crate::names::GROUP;
@@ -50,153 +46,118 @@ const PUBLISHED: &str = "published";
 
 pub(super) fn table(nat: &Nat) -> Table {
     let Reserved { mesh, local } = &nat.reserved;
-    let inward = mesh
-        .iter()
-        .chain(local)
-        .flat_map(|port| reserve(*port, to_this_host()));
-    let to_peers = mesh.iter().flat_map(|port| {
-        reserve(
-            HostPort {
-                address: None,
-                ..*port
-            },
-            Vec::new(),
-        )
-    });
-    let outward = to_peers.chain(local.iter().flat_map(|port| reserve(*port, to_this_host())));
-    let mut chains = vec![
-        ("reserved-in", pipeline::RESERVED_IN.with(inward.collect())),
-        (
-            "reserved-out",
-            pipeline::RESERVED_OUT.with(outward.collect()),
-        ),
-    ];
-    let mut sets = BTreeMap::new();
-    if nat.publishes() {
-        chains.extend([
-            ("prerouting", prerouting()),
-            ("output", output()),
-            (PUBLISHED, published()),
-        ]);
-        chains.push((
-            "postrouting",
-            pipeline::HOST_PORT_HAIRPIN.with(vec![masquerade_hairpin()]),
-        ));
-        sets.extend(NatMap::ALL.map(|map| (name(map), map.with(nat.translations()))));
-        let ports = nat
-            .translations()
-            .map(|translation| Element::Port(translation.port));
-        sets.insert(PORTS.to_owned(), Set::new(Key::Port, ports.collect()));
+    let inward = mesh.iter().chain(local).flat_map(reserve_here);
+    let to_peers = mesh.iter().flat_map(reserve_everywhere);
+    let outward = to_peers.chain(local.iter().flat_map(reserve_here));
+
+    let mut table = Table::default();
+    table.add_chain("reserved-in", pipeline::RESERVED_IN.with(inward.collect()));
+    table.add_chain(
+        "reserved-out",
+        pipeline::RESERVED_OUT.with(outward.collect()),
+    );
+    if !nat.publishes() {
+        return table;
     }
-    let chains = chains
-        .into_iter()
-        .map(|(name, chain)| (name.to_owned(), chain))
-        .collect();
-    Table {
-        flags: 0,
-        chains,
-        sets,
+
+    table.add_chain("prerouting", prerouting());
+    table.add_chain("output", output());
+    table.add_chain(PUBLISHED, published());
+    table.add_chain(
+        "postrouting",
+        pipeline::HOST_PORT_HAIRPIN.with(vec![masquerade_hairpin()]),
+    );
+    for map in NatMap::ALL {
+        table.add_set(name(map), map.with(nat.translations()));
     }
+    let ports = nat.translations().map(|translation| translation.port);
+    table.add_set(PORTS, Set::ports(ports));
+    table
 }
 
-/// Returns the rules that protect a port from other programs' DNAT, by translating its connections
-/// to their original destination. The rules apply only where `condition` matches.
-fn reserve(port: HostPort, condition: Vec<Expression>) -> impl Iterator<Item = Rule> {
-    let versions = port.address.map_or(IpVersion::ALL.into(), |address| {
-        vec![IpVersion::of(address)]
-    });
-    versions.into_iter().map(move |version| {
-        let mut parts = [version.only(), is_protocol(port.protocol as u8)].concat();
-        parts.extend([destination_port(), is(&port.port.to_be_bytes())]);
+/// Returns the rules that protect a port of this host from other programs' DNAT.
+fn reserve_here(port: &HostPort) -> impl Iterator<Item = Rule> {
+    let versions = match port.address {
+        Some(address) => vec![IpVersion::of(address)],
+        None => IpVersion::ALL.into(),
+    };
+    versions.into_iter().map(|ip| {
+        let mut rule = to_reserved(ip, port);
         if let Some(address) = port.single_address() {
-            parts.extend([version.destination(), is(&octets(address))]);
+            rule = rule.ip_daddr(address);
         }
-        parts.extend_from_slice(&condition);
-        parts.extend([
-            version.destination(),
-            Expression::Dnat {
-                version,
-                with_port: false,
-            },
-        ]);
-        rule("reserved router port", parts)
+        rule.fib_daddr_local().dnat_to_daddr(ip)
     })
 }
 
+/// Returns the rules that protect this port number at any destination, such as a peer.
+fn reserve_everywhere(port: &HostPort) -> [Rule; 2] {
+    IpVersion::ALL.map(|ip| to_reserved(ip, port).dnat_to_daddr(ip))
+}
+
+fn to_reserved(ip: IpVersion, port: &HostPort) -> RuleBuilder {
+    Rule::new("reserved router port")
+        .nfproto(ip)
+        .l4proto(port.protocol as u8)
+        .dport(port.port)
+}
+
 fn prerouting() -> Chain {
-    let to_loopback = [
-        IpVersion::V4.only(),
-        inside(IpVersion::V4.destination(), LOOPBACK),
-    ];
-    let rules = vec![
-        accept(
-            "not published",
-            vec![destination_port(), Expression::NotIn(PORTS.to_owned())],
-        ),
-        accept("loopback destination", to_loopback.concat()),
-        rule(
-            "from a container",
-            [is_ours(Meta::GroupIn), to_this_host(), HAIRPIN.set()].concat(),
-        ),
-        rule(
-            "to this host",
-            [to_this_host(), vec![goto(PUBLISHED)]].concat(),
-        ),
-    ];
-    pipeline::HOST_PORTS_IN.with(rules)
+    pipeline::HOST_PORTS_IN.with(vec![
+        Rule::new("not published").dport_not_in(PORTS).accept(),
+        Rule::new("loopback destination")
+            .inet_daddr(LOOPBACK)
+            .accept(),
+        Rule::new("from a container")
+            .iifgroup(GROUP)
+            .fib_daddr_local()
+            .ct_label_set(HAIRPIN)
+            .build(),
+        Rule::new("to this host").fib_daddr_local().goto(PUBLISHED),
+    ])
 }
 
 fn output() -> Chain {
-    let parts = [
-        vec![destination_port(), within(PORTS)],
-        to_this_host(),
-        HAIRPIN.set(),
-        vec![goto(PUBLISHED)],
-    ];
-    pipeline::HOST_PORTS_OUT.with(vec![rule("from this host", parts.concat())])
+    pipeline::HOST_PORTS_OUT.with(vec![
+        Rule::new("from this host")
+            .dport_in(PORTS)
+            .fib_daddr_local()
+            .ct_label_set(HAIRPIN)
+            .goto(PUBLISHED),
+    ])
 }
 
 fn published() -> Chain {
-    // Do not DNAT connections to ::1, because replies could not be routed back. The connection is
-    // refused instead, and the client falls back to 127.0.0.1 at once.
-    let to_loopback = vec![
-        IpVersion::V6.destination(),
-        is(&Ipv6Addr::LOCALHOST.octets()),
-    ];
-    let mut rules = vec![accept(
-        "IPv6 loopback cannot be forwarded",
-        [IpVersion::V6.only(), to_loopback].concat(),
-    )];
-    let [one4, one6, all4, all6] =
-        NatMap::ALL.map(|map| rule("to a container", map.translate(&name(map))));
-    // A container that publishes port 53 must not capture the host's stub resolver at 127.0.0.53.
-    let not_first = vec![
-        IpVersion::V4.destination(),
-        Expression::IsNot(Ipv4Addr::LOCALHOST.octets().into()),
-    ];
-    let other_loopback = [
-        IpVersion::V4.only(),
-        inside(IpVersion::V4.destination(), LOOPBACK),
-        not_first,
-    ];
-    rules.extend([
+    let [one4, one6, all4, all6] = NatMap::ALL.map(|map| {
+        Rule::new("to a container")
+            .nfproto(map.version)
+            .dnat_to_map(map, &name(map))
+    });
+    Chain::regular([
+        // Do not DNAT connections to ::1, because replies could not be routed back. The connection
+        // is refused instead, and the client falls back to 127.0.0.1 at once.
+        Rule::new("IPv6 loopback cannot be forwarded")
+            .inet_daddr(Ipv6Addr::LOCALHOST)
+            .accept(),
         one4,
         one6,
-        accept("another loopback address", other_loopback.concat()),
+        // A container that publishes port 53 must not capture the host's stub resolver at
+        // 127.0.0.53.
+        Rule::new("another loopback address")
+            .inet_daddr(LOOPBACK)
+            .ip_daddr_not(Ipv4Addr::LOCALHOST)
+            .accept(),
         all4,
         all6,
-    ]);
-    Chain { base: None, rules }
+    ])
 }
 
 /// Returns the rule that masquerades connections with the hairpin label.
 pub(crate) fn masquerade_hairpin() -> Rule {
-    let parts = [
-        is_ours(Meta::GroupOut),
-        HAIRPIN.is_set(),
-        vec![Expression::Masquerade],
-    ];
-    rule("masquerade so that replies return here", parts.concat())
+    Rule::new("masquerade so that replies return here")
+        .oifgroup(GROUP)
+        .ct_label(HAIRPIN)
+        .masquerade()
 }
 
 fn name(map: NatMap) -> String {
@@ -209,19 +170,4 @@ fn name(map: NatMap) -> String {
         "{addresses}{}",
         if map.version == IpVersion::V4 { 4 } else { 6 }
     )
-}
-
-fn to_this_host() -> Vec<Expression> {
-    vec![Expression::DestinationType, Expression::this_host()]
-}
-
-pub(crate) fn is_ours(group: Meta) -> Vec<Expression> {
-    vec![Expression::Meta(group), is(&GROUP.to_ne_bytes())]
-}
-
-pub(crate) fn is_not_ours(group: Meta) -> Vec<Expression> {
-    vec![
-        Expression::Meta(group),
-        Expression::IsNot(GROUP.to_ne_bytes().into()),
-    ]
 }

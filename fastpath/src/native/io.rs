@@ -135,7 +135,8 @@ impl NativePath {
         let found = sys::index(self.kernel.socket()?, &capture);
         let capture = found.map_err(|error| Error::kernel(capture, "look up", &error))?;
         Ok(Redirects {
-            nic: (index, nic.mac),
+            nic: index,
+            nic_mac: nic.mac,
             capture,
         })
     }

@@ -7,15 +7,14 @@
 
 use std::collections::BTreeMap;
 
-use weft_nftables::builder::IpVersion;
-use weft_nftables::field::{IIFNAME, concat};
-use weft_nftables::{Expression, Rule, Table};
+use weft_nftables::field::IIFNAME;
+use weft_nftables::{IpVersion, Rule, Table};
 use weft_problem::DropReason;
 
 use super::Member;
 use super::conditions::add_addresses;
 use super::frames::with_addresses;
-use crate::drops::Blame;
+use crate::drops::{Blame, DropExt as _};
 
 /// Adds the sets for the containers of this host. Returns the rules for the chain `forward`.
 pub(super) fn add_to(table: &mut Table, members: &BTreeMap<String, Member>) -> Vec<Rule> {
@@ -27,17 +26,13 @@ pub(super) fn add_to(table: &mut Table, members: &BTreeMap<String, Member>) -> V
             let aliases = add_addresses(&mut table.sets, "aliases", ip, addresses());
             let bridges = ip.name("alias-bridges");
             let pairs = ports().map(|port| (port.bridge.clone(), &port.addresses));
-            table
-                .sets
-                .insert(bridges.clone(), with_addresses(ip, pairs));
-            let is_forged = [
-                ip.source().within(&aliases),
-                concat([IIFNAME, ip.source()], Expression::NotIn(bridges)),
-            ];
+            table.add_set(&bridges, with_addresses(ip, pairs));
             rules.push(
-                ip.restrict(
-                    Blame::Destination.drop(DropReason::InboundSpoofed, is_forged.concat()),
-                ),
+                Rule::new(DropReason::InboundSpoofed)
+                    .nfproto(ip)
+                    .ip_saddr_in(ip, &aliases)
+                    .not_in_set([IIFNAME, ip.source()], &bridges)
+                    .drop_counted(Blame::Destination),
             );
         }
     }

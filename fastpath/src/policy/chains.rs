@@ -22,14 +22,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use weft_nftables::builder::{IpVersion, goto, is_not_dnat, rule};
-use weft_nftables::{Expression, Rule, Table};
+use weft_nftables::{Chain, IpVersion, Rule, RuleBuilder, Table, status};
 use weft_policy::{Action, Direction, Policies, Policy, Tier};
 use weft_problem::DropReason;
 
 use super::conditions::{Encoder, SetMembers, add_addresses, hash};
-use super::{End, Isolated, Member, PacketKind, VIP_EXEMPTION, add_chain, denied};
-use crate::drops;
+use super::{End, Isolated, Member, PacketKind, VIP_EXEMPTION, denied};
+use crate::drops::DropExt as _;
 
 /// The maximum number of nftables rules that are copied into a container's own chain. Containers
 /// that need more rules share one chain per namespace.
@@ -50,6 +49,42 @@ struct Tiers {
     admin: Selection,
     network: Selection,
     baseline: Selection,
+}
+
+/// The packets that a rule applies to, before the conditions of its policy.
+#[derive(Clone, Copy)]
+struct Scope<'a> {
+    direction: Direction,
+    kind: PacketKind,
+    /// In a shared chain, the set of the containers that the rule is for.
+    selected: Option<&'a str>,
+}
+
+impl Scope<'_> {
+    fn new(direction: Direction, kind: PacketKind) -> Self {
+        Self {
+            direction,
+            kind,
+            selected: None,
+        }
+    }
+
+    /// Starts a rule that matches these packets.
+    fn rule(self, comment: &str) -> RuleBuilder {
+        // Match the IP version in every rule. Otherwise `nft list` prints addresses in a form that
+        // `nft` cannot parse.
+        let rule = Rule::new(comment).nfproto(self.kind.ip);
+        match self.selected {
+            Some(set) => rule.in_set(self.kind.address(End::own(self.direction)), set),
+            None => rule,
+        }
+    }
+
+    /// Ends a rule by counting the packet, and sending it to the chain that drops it.
+    fn deny(self, rule: RuleBuilder) -> Rule {
+        rule.count_and_mark()
+            .goto(&denied::chain(self.direction, self.kind))
+    }
 }
 
 /// Builds the chains of containers.
@@ -147,18 +182,17 @@ impl<'a> Chains<'a> {
         }
         let (_, selection, next) = &key;
         let chain = self.add(direction.as_str(), |this, kind| {
-            let pass = next
-                .as_ref()
-                .map_or(Expression::Return, |next| goto(&kind.name(next)));
+            let scope = Scope::new(direction, kind);
+            let next = next.as_ref().map(|next| kind.name(next));
             let mut rules = vec![itself(kind.ip)];
-            rules.extend(this.deny_link_local(selection, direction, kind));
+            rules.extend(this.deny_link_local(selection, scope));
             for policy in this.each(selection) {
-                rules.extend(this.rules(policy, direction, kind, &pass));
+                rules.extend(this.rules(policy, scope, next.as_deref()));
             }
             if first.tier == Tier::Network {
-                rules.push(this.isolated_by(selection, direction, kind));
-            } else if next.is_some() {
-                rules.push(rule("next tier", vec![pass]));
+                rules.push(this.isolated_by(selection, scope));
+            } else if let Some(next) = next {
+                rules.push(scope.rule("next tier").goto(&next));
             }
             rules
         });
@@ -166,33 +200,32 @@ impl<'a> Chains<'a> {
         Some(chain)
     }
 
-    /// Returns the rules of a policy for one kind of packet. `pass` is the verdict that continues
-    /// with the next tier.
-    fn rules(
-        &mut self,
-        policy: &Policy,
-        direction: Direction,
-        kind: PacketKind,
-        pass: &Expression,
-    ) -> Vec<Rule> {
+    /// Returns the nftables rules of a policy. `next` is the chain of the next tier, if there is
+    /// one.
+    fn rules(&mut self, policy: &Policy, scope: Scope<'_>, next: Option<&str>) -> Vec<Rule> {
+        let Scope {
+            direction, kind, ..
+        } = scope;
+        let is_exemption = policy.name.starts_with(VIP_EXEMPTION);
         let mut rules = Vec::new();
-        for one in policy.rules(direction).unwrap_or_default() {
-            let verdict = match one.action {
-                // The other host has evaluated only what it sends to the container's own address,
-                // not to a host port.
-                Action::Accept if policy.name.starts_with(VIP_EXEMPTION) => rule(
-                    &policy.name,
-                    [is_not_dnat(), vec![Expression::Return]].concat(),
-                ),
-                Action::Accept => rule(&shortened(&policy.name), vec![Expression::Return]),
-                Action::Deny => deny(DropReason::PolicyDenied, &policy.name, direction, kind),
-                Action::Pass => rule(&shortened(&policy.name), vec![pass.clone()]),
+        for policy_rule in policy.rules(direction).unwrap_or_default() {
+            let comment = match policy_rule.action {
+                Action::Accept if is_exemption => policy.name.clone(),
+                Action::Accept | Action::Pass => shortened(&policy.name),
+                Action::Deny => deny_comment(DropReason::PolicyDenied, &policy.name),
             };
-            for conditions in self.conditions.encode(one, direction, kind) {
-                rules.push(rule(
-                    &verdict.comment,
-                    [&conditions[..], &verdict.expressions].concat(),
-                ));
+            let start = scope.rule(&comment);
+            for rule in self.conditions.encode(start, policy_rule, direction, kind) {
+                rules.push(match (policy_rule.action, next) {
+                    // The other host has evaluated only what it sends to the container's own
+                    // address, not to a host port.
+                    (Action::Accept, _) if is_exemption => {
+                        rule.ct_status_not(status::DNAT).return_()
+                    }
+                    (Action::Accept, _) | (Action::Pass, None) => rule.return_(),
+                    (Action::Pass, Some(next)) => rule.goto(next),
+                    (Action::Deny, _) => scope.deny(rule),
+                });
             }
         }
         rules
@@ -201,65 +234,42 @@ impl<'a> Chains<'a> {
     /// Returns rules that deny IPv6 link-local traffic if any policy in `selection` has a Deny or
     /// Pass rule. Those rules match peers by group, and groups contain no link-local addresses, so
     /// a container could otherwise bypass them by using its link-local address.
-    fn deny_link_local(
-        &mut self,
-        selection: &[usize],
-        direction: Direction,
-        kind: PacketKind,
-    ) -> Vec<Rule> {
+    fn deny_link_local(&mut self, selection: &[usize], scope: Scope<'_>) -> Vec<Rule> {
         let restricts = |policy: &&Policy| {
-            policy
-                .rules(direction)
-                .unwrap_or_default()
-                .iter()
-                .any(|one| one.action != Action::Accept)
+            let rules = policy.rules(scope.direction).unwrap_or_default();
+            rules.iter().any(|rule| rule.action != Action::Accept)
         };
         let Some(policy) = self.each(selection).find(restricts) else {
             return Vec::new();
         };
-        let verdict = deny(DropReason::PolicyDenied, &policy.name, direction, kind);
-        let with_verdict = |conditions| {
-            rule(
-                &verdict.comment,
-                [conditions, verdict.expressions.to_vec()].concat(),
-            )
+        let Some(link_local) = self.conditions.link_local(scope.kind.ip) else {
+            return Vec::new();
         };
-        self.conditions
-            .link_local(kind)
-            .into_iter()
-            .map(with_verdict)
-            .collect()
+        let comment = deny_comment(DropReason::PolicyDenied, &policy.name);
+        let rules = End::ALL.map(|end| {
+            let address = scope.kind.address(end);
+            scope.deny(scope.rule(&comment).in_set(address, &link_local))
+        });
+        rules.into()
     }
 
     /// Returns the final rule of a chain, which drops the packets that no policy in `selection` has
     /// accepted.
-    fn isolated_by(&self, selection: &[usize], direction: Direction, kind: PacketKind) -> Rule {
-        let names: Vec<&str> = self
-            .each(selection)
-            .take(COMMENT_LIMIT)
-            .map(|policy| policy.name.as_str())
-            .collect();
-        deny(
-            DropReason::PolicyIsolated,
-            &names.join(", "),
-            direction,
-            kind,
-        )
+    fn isolated_by(&self, selection: &[usize], scope: Scope<'_>) -> Rule {
+        // Each name takes at least one byte, so further ones would be cut off anyway.
+        let policies = self.each(selection).take(COMMENT_LIMIT);
+        let names: Vec<&str> = policies.map(|policy| policy.name.as_str()).collect();
+        let comment = deny_comment(DropReason::PolicyIsolated, &names.join(", "));
+        scope.deny(scope.rule(&comment))
     }
 
     /// Adds a chain for each kind of packet, and returns their common base name.
     fn add(&mut self, stem: &str, rules: impl Fn(&mut Self, PacketKind) -> Vec<Rule>) -> String {
-        // Match the IP version in every rule. Otherwise `nft list` prints addresses in a form that
-        // `nft` cannot parse.
-        let chains = PacketKind::ALL.map(|kind| {
-            rules(self, kind)
-                .into_iter()
-                .map(|rule| kind.ip.restrict(rule))
-                .collect()
-        });
+        let chains = PacketKind::ALL.map(|kind| rules(self, kind));
         let name = self.name_by_content(stem, &chains);
         for (kind, rules) in PacketKind::ALL.into_iter().zip(chains) {
-            add_chain(&mut self.table, &kind.name(&name), rules);
+            self.table
+                .add_chain(kind.name(&name), Chain::regular(rules));
         }
         name
     }
@@ -336,66 +346,60 @@ impl<'a> Chains<'a> {
         direction: Direction,
         kind: PacketKind,
     ) -> Vec<Rule> {
-        let only_for =
-            |encoder: &mut Encoder<'_>, selections: Vec<&Selection>, mut rules: Vec<Rule>| {
-                // The name does not depend on the addresses, so a further container changes no
-                // rule.
-                let name = format!(
-                    "selected-{}",
-                    hash(&(direction.as_str(), &selections, are_remote))
-                );
-                let addresses = selections.iter().flat_map(|selection| &sharing[*selection]);
-                let set = add_addresses(&mut encoder.sets, &name, kind.ip, addresses);
-                let is_selected = [kind.address(End::own(direction)), Expression::In(set)];
-                for rule in &mut rules {
-                    rule.expressions = [&is_selected, &rule.expressions[..]].concat().into();
-                }
-                rules
-            };
-        let all: BTreeSet<usize> = sharing.keys().flatten().copied().collect();
+        // The name does not depend on the addresses, so a further container changes no rule.
+        let set_stem = |selections: &[&Selection]| {
+            let hash = hash(&(direction.as_str(), selections, are_remote));
+            format!("selected-{hash}")
+        };
         let mut rules = vec![itself(kind.ip)];
-        for at in &all {
-            let allowed = self.rules(
-                &self.policies.policies[*at],
+
+        let policies: BTreeSet<usize> = sharing.keys().flatten().copied().collect();
+        for index in policies {
+            let selections: Vec<&Selection> = sharing
+                .keys()
+                .filter(|selection| selection.binary_search(&index).is_ok())
+                .collect();
+            let stem = set_stem(&selections);
+            let set = kind.ip.name(&stem);
+            let scope = Scope {
                 direction,
                 kind,
-                &Expression::Return,
-            );
+                selected: Some(&set),
+            };
+            let allowed = self.rules(&self.policies.policies[index], scope, None);
             if !allowed.is_empty() {
-                let selected = sharing
-                    .keys()
-                    .filter(|selection| selection.binary_search(at).is_ok());
-                rules.extend(only_for(&mut self.conditions, selected.collect(), allowed));
+                let addresses = selections.iter().flat_map(|selection| &sharing[*selection]);
+                add_addresses(&mut self.conditions.sets, &stem, kind.ip, addresses);
+                rules.extend(allowed);
             }
         }
-        for selection in sharing.keys() {
-            let dropped = vec![self.isolated_by(selection, direction, kind)];
-            rules.extend(only_for(&mut self.conditions, vec![selection], dropped));
+
+        // Each selection has a drop of its own, whose comment names its policies.
+        for (selection, addresses) in sharing {
+            let stem = set_stem(&[selection]);
+            let set = add_addresses(&mut self.conditions.sets, &stem, kind.ip, addresses);
+            let scope = Scope {
+                direction,
+                kind,
+                selected: Some(&set),
+            };
+            rules.push(self.isolated_by(selection, scope));
         }
         rules
     }
 }
 
-/// Returns a rule that counts packets and jumps to the chain that drops them.
-fn deny(reason: DropReason, policies: &str, direction: Direction, kind: PacketKind) -> Rule {
-    let why = shortened(&format!("{reason} {policies}"));
-    rule(
-        &why,
-        [
-            drops::count_and_mark(&why),
-            vec![goto(&denied::chain(direction, kind))],
-        ]
-        .concat(),
-    )
+/// Returns the comment of a rule that denies. `drops` reads the reason from its first word.
+fn deny_comment(reason: DropReason, policies: &str) -> String {
+    shortened(&format!("{reason} {policies}"))
 }
 
 /// Returns the rule that always allows a container to connect to its own address.
 fn itself(ip: IpVersion) -> Rule {
-    let both = Expression::In(ip.name("itself"));
-    rule(
-        "itself",
-        vec![ip.source(), ip.with_destination(), both, Expression::Return],
-    )
+    Rule::new("itself")
+        .nfproto(ip)
+        .in_set([ip.source(), ip.destination()], &ip.name("itself"))
+        .return_()
 }
 
 fn shortened(comment: &str) -> String {

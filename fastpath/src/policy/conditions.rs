@@ -17,8 +17,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::{IpAddr, Ipv6Addr};
 
 use ipnet::Ipv6Net;
-use weft_nftables::builder::{IpVersion, is_protocol};
-use weft_nftables::{Element, Expression, Set};
+use weft_nftables::{IpVersion, RuleBuilder, Set};
 use weft_policy::{Block, Direction, Peers, Policies, PortSet, Rule, ranges};
 
 use super::{End, PacketKind};
@@ -26,11 +25,39 @@ use super::{End, PacketKind};
 /// `fe80::/10` (RFC 4291).
 const LINK_LOCAL: Ipv6Net = Ipv6Net::new_assert(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0), 10);
 
-/// Matches that must all be true for a packet.
-type Conditions = Vec<Expression>;
-
 /// The sets that hold the addresses of groups, by name, each with the indices of its endpoints.
 pub(super) type SetMembers = BTreeMap<String, BTreeSet<u32>>;
+
+/// Some ports of one protocol, whose sets exist.
+struct PortMatch {
+    /// For a named port, the set of the servers on which the name has this number.
+    servers: Option<String>,
+    protocol: u8,
+    numbers: PortNumbers,
+}
+
+enum PortNumbers {
+    All,
+    One(u16),
+    Range(u16, u16),
+    Set(String),
+}
+
+impl PortMatch {
+    fn append_to(&self, mut rule: RuleBuilder, kind: PacketKind) -> RuleBuilder {
+        if let Some(servers) = &self.servers {
+            rule = rule.in_set(kind.address(End::Server), servers);
+        }
+        let rule = rule.l4proto(self.protocol);
+        let port = End::Server.port(kind.sender);
+        match &self.numbers {
+            PortNumbers::All => rule,
+            PortNumbers::One(number) => rule.eq(port, *number),
+            PortNumbers::Range(first, last) => rule.between(port, *first, *last),
+            PortNumbers::Set(set) => rule.in_set(port, set),
+        }
+    }
+}
 
 /// Encodes the peers and ports of policy rules as nftables matches, and creates the sets that the
 /// matches use.
@@ -53,58 +80,59 @@ impl<'a> Encoder<'a> {
         }
     }
 
-    /// Encodes `rule` as a list of alternatives: a packet matches the rule if and only if it
-    /// matches any one of them.
+    /// Continues `start` with each alternative of `rule`: a packet matches the rule if and only if
+    /// it matches any one of them.
     pub(super) fn encode(
         &mut self,
+        start: RuleBuilder,
         rule: &Rule,
         direction: Direction,
         kind: PacketKind,
-    ) -> Vec<Conditions> {
-        let peers = self.peers(rule.peers.as_ref(), End::peer(direction), kind);
-        let ports = match rule.port_sets() {
-            Some(sets) => sets
-                .iter()
-                .filter_map(|ports| self.ports(ports, kind))
-                .collect(),
-            None => vec![Conditions::new()],
+    ) -> Vec<RuleBuilder> {
+        let by_peer = match &rule.peers {
+            Some(peers) => {
+                let address = kind.address(End::peer(direction));
+                let sets = self.peers(peers, kind.ip);
+                sets.iter()
+                    .map(|set| start.clone().in_set(address, set))
+                    .collect()
+            }
+            None => vec![start],
         };
-        peers
-            .iter()
-            .flat_map(|peer| ports.iter().map(move |port| [&peer[..], port].concat()))
-            .collect()
+        let Some(port_sets) = rule.port_sets() else {
+            return by_peer;
+        };
+
+        let mut port_matches = Vec::new();
+        for ports in &port_sets {
+            port_matches.extend(self.ports(ports, kind.ip));
+        }
+        let mut alternatives = Vec::new();
+        for peer in &by_peer {
+            for ports in &port_matches {
+                alternatives.push(ports.append_to(peer.clone(), kind));
+            }
+        }
+        alternatives
     }
 
-    /// Returns alternative matches for packets whose client or server has an IPv6 link-local
-    /// address.
-    pub(super) fn link_local(&mut self, kind: PacketKind) -> Vec<Conditions> {
+    /// Adds the set of IPv6 link-local addresses, and returns its name. Returns `None` for IPv4.
+    pub(super) fn link_local(&mut self, ip: IpVersion) -> Option<String> {
         let block = Block {
             net: LINK_LOCAL.into(),
             except: Vec::new(),
         };
-        let Some(set) = self.blocks(&[block].into(), kind.ip) else {
-            return Vec::new();
-        };
-        End::ALL
-            .map(|end| vec![kind.address(end), Expression::In(set.clone())])
-            .into()
+        self.blocks(&[block].into(), ip)
     }
 
-    /// Returns alternative matches that test whether the client or server (`end`) is one of
-    /// `peers`, one per address set. If `peers` is `None`, any address matches.
-    fn peers(&mut self, peers: Option<&Peers>, end: End, kind: PacketKind) -> Vec<Conditions> {
-        let Some(peers) = peers else {
-            return vec![Conditions::new()];
-        };
-        let blocks = self.blocks(&peers.blocks, kind.ip);
-        let groups = peers
-            .group_sets()
-            .into_iter()
-            .filter_map(|groups| self.groups(&groups, kind.ip));
-        groups
-            .chain(blocks)
-            .map(|set| vec![kind.address(end), Expression::In(set)])
-            .collect()
+    /// Adds the sets that together hold the addresses of `peers`, and returns their names.
+    fn peers(&mut self, peers: &Peers, ip: IpVersion) -> Vec<String> {
+        let mut sets = Vec::new();
+        for groups in peers.group_sets() {
+            sets.extend(self.groups(&groups, ip));
+        }
+        sets.extend(self.blocks(&peers.blocks, ip));
+        sets
     }
 
     /// Adds a set with the addresses of the groups' members, and returns its name, which is derived
@@ -145,37 +173,28 @@ impl<'a> Encoder<'a> {
 
     /// Returns the match for the server's port. Returns `None` for a named port in IPv6 if no
     /// endpoint uses IPv6.
-    fn ports(&mut self, ports: &PortSet, kind: PacketKind) -> Option<Conditions> {
-        let mut conditions = Vec::new();
-        if let Some(at) = ports.at {
-            conditions.extend([
-                kind.address(End::Server),
-                Expression::In(self.groups(&[at], kind.ip)?),
-            ]);
-        }
-        conditions.extend(is_protocol(ports.protocol.number()));
-        let (port, bytes) = (End::Server.port(kind.sender), |port: u16| {
-            port.to_be_bytes().to_vec()
-        });
-        match ports.ranges[..] {
-            [(0, u16::MAX)] => {}
-            [(first, last)] if first == last => {
-                conditions.extend([port, Expression::Is(bytes(first))])
-            }
-            [(first, last)] => conditions.extend([
-                port,
-                Expression::AtLeast(bytes(first)),
-                Expression::AtMost(bytes(last)),
-            ]),
+    fn ports(&mut self, ports: &PortSet, ip: IpVersion) -> Option<PortMatch> {
+        let servers = match ports.at {
+            Some(group) => Some(self.groups(&[group], ip)?),
+            None => None,
+        };
+        let numbers = match ports.ranges[..] {
+            [(0, u16::MAX)] => PortNumbers::All,
+            [(first, last)] if first == last => PortNumbers::One(first),
+            [(first, last)] => PortNumbers::Range(first, last),
             _ => {
                 let name = format!("ports-{}", hash(&ports.ranges));
                 self.sets
                     .entry(name.clone())
                     .or_insert_with(|| Set::port_ranges(&ports.ranges));
-                conditions.extend([port, Expression::In(name)]);
+                PortNumbers::Set(name)
             }
-        }
-        Some(conditions)
+        };
+        Some(PortMatch {
+            servers,
+            protocol: ports.protocol.number(),
+            numbers,
+        })
     }
 }
 
@@ -187,14 +206,10 @@ pub(super) fn add_addresses<'a>(
     ip: IpVersion,
     addresses: impl IntoIterator<Item = &'a IpAddr>,
 ) -> String {
-    let elements = addresses
-        .into_iter()
-        .filter(|address| IpVersion::of(**address) == ip)
-        .copied()
-        .map(Element::Address);
-    sets.entry(ip.name(stem))
-        .or_insert_with(|| Set::new(ip.key(), elements.collect()));
-    ip.name(stem)
+    let name = ip.name(stem);
+    sets.entry(name.clone())
+        .or_insert_with(|| Set::addresses(ip, addresses));
+    name
 }
 
 pub(super) fn hash(value: &impl Hash) -> String {

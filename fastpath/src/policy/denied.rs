@@ -16,12 +16,11 @@
 //! once. A flood of denied packets does not wake the router: each costs one lookup, and the
 //! per-client rate limit keeps the set from filling.
 
-use weft_nftables::builder::{IpVersion, rule};
-use weft_nftables::field::{Field, META_L4PROTO, concat};
-use weft_nftables::{Expression, Key, Limit, Set, Table};
+use weft_nftables::field::{Field, META_L4PROTO};
+use weft_nftables::{Chain, IpVersion, Key, Limit, Rule, Set, Table};
 use weft_policy::Direction;
 
-use super::{End, PacketKind, add_chain};
+use super::{End, PacketKind};
 use crate::drops;
 
 /// How long a connection stays in the set, in seconds. It exceeds the longest interval between two
@@ -30,11 +29,7 @@ const TIMEOUT: u64 = 70;
 /// The capacity of each set.
 const SIZE: u32 = 4096;
 /// The per-client rate limit for recording denied packets.
-const LIMIT: Limit = Limit {
-    packets: 10,
-    seconds: 1,
-    burst: 20,
-};
+const LIMIT: Limit = Limit::per_second(10, 20);
 
 /// Returns the name and the key type of the set of denied connections of one family.
 fn set(ip: IpVersion) -> (&'static str, Key) {
@@ -60,28 +55,26 @@ pub(super) fn chain(direction: Direction, kind: PacketKind) -> String {
 
 /// Adds that chain and its sets to the table.
 pub(super) fn add_to(table: &mut Table, direction: Direction, kind: PacketKind) {
-    let (denied, key) = set(kind.ip);
-    let rate_set = kind.ip.name("deny-rate");
-    table
-        .sets
-        .insert(denied.to_owned(), Set::dynamic(key, TIMEOUT, SIZE));
-    table
-        .sets
-        .insert(rate_set.clone(), Set::dynamic(kind.ip.key(), TIMEOUT, SIZE));
-    let too_many = vec![
-        kind.address(End::Client),
-        Expression::OverRate(rate_set, LIMIT),
-        Expression::Drop,
+    let ip = kind.ip;
+    let (denied, key) = set(ip);
+    let rates = ip.name("deny-rate");
+    table.add_set(denied, Set::dynamic(key, TIMEOUT, SIZE));
+    table.add_set(&rates, Set::dynamic(ip.key(), TIMEOUT, SIZE));
+
+    let rules = [
+        drops::count_by_address(ip, kind.address(End::own(direction))),
+        Rule::new("rate limit for recording")
+            .nfproto(ip)
+            .rate_over(&rates, kind.address(End::Client), LIMIT)
+            .drop(),
+        Rule::new("record the denied connection")
+            .nfproto(ip)
+            .update(denied, connection(kind))
+            .build(),
+        // This is a rule of its own, because a full set ends the previous one.
+        Rule::new("denied").drop(),
     ];
-    let remember = concat(connection(kind), Expression::UpdateSet(denied.to_owned()));
-    let rules = vec![
-        drops::count_by_address(kind.ip, kind.address(End::own(direction))),
-        kind.ip.restrict(rule("rate limit for recording", too_many)),
-        kind.ip
-            .restrict(rule("record the denied connection", remember)),
-        rule("denied", vec![Expression::Drop]),
-    ];
-    add_chain(table, &chain(direction, kind), rules);
+    table.add_chain(chain(direction, kind), Chain::regular(rules));
 }
 
 /// Returns the fields of a packet's 5-tuple.

@@ -41,17 +41,16 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use weft_nftables::builder::{IpVersion, accept, is, within};
 use weft_nftables::ether_type::{ARP, IPV4, IPV6};
 use weft_nftables::field::{
-    ARP_EXCESS, ETHER_TYPE, IIFNAME, IP_DADDR, IP_SADDR, IP6_DADDR, IP6_SADDR, OIFNAME, concat,
+    ARP_EXCESS, IIFNAME, IP_DADDR, IP_SADDR, IP6_DADDR, IP6_SADDR, OIFNAME,
 };
-use weft_nftables::{Element, Expression, Key, Rule, Set, Table};
+use weft_nftables::{Element, IpVersion, Key, Rule, RuleBuilder, Set, Table};
 use weft_policy::Direction;
 use weft_problem::DropReason;
 
 use super::{Isolated, icmp};
-use crate::drops::{Blame, with_counters};
+use crate::drops::{Blame, DropExt as _, with_counters};
 use crate::names::BridgeName;
 use crate::pipeline;
 
@@ -137,100 +136,87 @@ pub(super) fn with_addresses<'a>(
 }
 
 fn forward(bridge: &BridgeName) -> Vec<Rule> {
-    let from_sender = || IIFNAME.within(SENDERS);
-    let not_plain = || {
-        [IPV4, IPV6, ARP]
-            .map(|kind| ETHER_TYPE.is_not(kind))
-            .concat()
-    };
-    // Loading a byte beyond the end of the packet ends the rule, so any comparison tests the
-    // length.
-    let long_arp = || {
-        [
-            ETHER_TYPE.is(ARP),
-            vec![ARP_EXCESS, Expression::AtLeast(vec![0])],
-        ]
-        .concat()
-    };
     vec![
-        accept(
-            "uplink",
-            [vec![OIFNAME, is(&bridge.uplinks())], ETHER_TYPE.is(IPV4)].concat(),
-        ),
-        accept(
-            "to its address",
-            [
-                ETHER_TYPE.is(IPV4),
-                concat([OIFNAME, IP_DADDR], within("own-4")),
-            ]
-            .concat(),
-        ),
-        accept(
-            "to its address",
-            [
-                ETHER_TYPE.is(IPV6),
-                concat([OIFNAME, IP6_DADDR], within("own-6")),
-            ]
-            .concat(),
-        ),
+        Rule::new("uplink")
+            .starts_with(OIFNAME, bridge.uplinks())
+            .ether_type(IPV4)
+            .accept(),
+        Rule::new("to its address")
+            .ether_type(IPV4)
+            .in_set([OIFNAME, IP_DADDR], "own-4")
+            .accept(),
+        Rule::new("to its address")
+            .ether_type(IPV6)
+            .in_set([OIFNAME, IP6_DADDR], "own-6")
+            .accept(),
         neighbour_discovery(),
-        Blame::InputPort.drop(
-            DropReason::PolicyLinkLocal,
-            [
-                ETHER_TYPE.is(IPV6),
-                icmp::is_to_link_local_group(),
-                from_sender(),
-            ]
-            .concat(),
-        ),
-        Blame::InputPort.drop(
-            DropReason::PolicyNotIp,
-            [not_plain(), from_sender()].concat(),
-        ),
-        Blame::InputPort.drop(
-            DropReason::PolicyLongArp,
-            [long_arp(), from_sender()].concat(),
-        ),
-        accept("not isolated", OIFNAME.not_within(PORTS)),
-        Blame::OutputPort.drop(DropReason::PolicyLongArp, long_arp()),
-        Blame::OutputPort.drop(
-            DropReason::PolicyLinkLocal,
-            [ETHER_TYPE.is(IPV6), icmp::is_to_link_local_group()].concat(),
-        ),
-        Blame::OutputPort.drop(DropReason::PolicyBroadcast, ETHER_TYPE.is(IPV4)),
-        Blame::OutputPort.drop(DropReason::PolicyBroadcast, ETHER_TYPE.is(IPV6)),
-        Blame::OutputPort.drop(DropReason::PolicyNotIp, not_plain()),
+        // What a container with isolated egress may not send.
+        Rule::new(DropReason::PolicyLinkLocal)
+            .ether_type(IPV6)
+            .with(icmp::is_to_link_local_group)
+            .iifname_in(SENDERS)
+            .drop_counted(Blame::InputPort),
+        Rule::new(DropReason::PolicyNotIp)
+            .with(is_neither_ip_nor_arp)
+            .iifname_in(SENDERS)
+            .drop_counted(Blame::InputPort),
+        Rule::new(DropReason::PolicyLongArp)
+            .with(is_long_arp)
+            .iifname_in(SENDERS)
+            .drop_counted(Blame::InputPort),
+        // What a container with isolated ingress may not receive.
+        Rule::new("not isolated").oifname_not_in(PORTS).accept(),
+        Rule::new(DropReason::PolicyLongArp)
+            .with(is_long_arp)
+            .drop_counted(Blame::OutputPort),
+        Rule::new(DropReason::PolicyLinkLocal)
+            .ether_type(IPV6)
+            .with(icmp::is_to_link_local_group)
+            .drop_counted(Blame::OutputPort),
+        Rule::new(DropReason::PolicyBroadcast)
+            .ether_type(IPV4)
+            .drop_counted(Blame::OutputPort),
+        Rule::new(DropReason::PolicyBroadcast)
+            .ether_type(IPV6)
+            .drop_counted(Blame::OutputPort),
+        Rule::new(DropReason::PolicyNotIp)
+            .with(is_neither_ip_nor_arp)
+            .drop_counted(Blame::OutputPort),
     ]
+}
+
+fn is_neither_ip_nor_arp(rule: RuleBuilder) -> RuleBuilder {
+    rule.ether_type_not(IPV4)
+        .ether_type_not(IPV6)
+        .ether_type_not(ARP)
+}
+
+fn is_long_arp(rule: RuleBuilder) -> RuleBuilder {
+    // Loading a byte beyond the end of the packet ends the rule, so a comparison that is always
+    // true tests the length.
+    rule.ether_type(ARP).ge(ARP_EXCESS, 0_u8)
 }
 
 fn prerouting() -> Vec<Rule> {
     vec![
-        accept("another port", IIFNAME.not_within(OTHERS)),
-        accept(
-            "from its address",
-            [
-                ETHER_TYPE.is(IPV4),
-                concat([IIFNAME, IP_SADDR], within("sources-4")),
-            ]
-            .concat(),
-        ),
-        accept(
-            "from its address",
-            [
-                ETHER_TYPE.is(IPV6),
-                concat([IIFNAME, IP6_SADDR], within("sources-6")),
-            ]
-            .concat(),
-        ),
-        accept("neighbour discovery", ETHER_TYPE.is(ARP)),
+        Rule::new("another port").iifname_not_in(OTHERS).accept(),
+        Rule::new("from its address")
+            .ether_type(IPV4)
+            .in_set([IIFNAME, IP_SADDR], "sources-4")
+            .accept(),
+        Rule::new("from its address")
+            .ether_type(IPV6)
+            .in_set([IIFNAME, IP6_SADDR], "sources-6")
+            .accept(),
+        Rule::new("neighbour discovery").ether_type(ARP).accept(),
         neighbour_discovery(),
-        Blame::InputPort.drop(DropReason::PolicyUnknownSource, Vec::new()),
+        Rule::new(DropReason::PolicyUnknownSource).drop_counted(Blame::InputPort),
     ]
 }
 
 fn neighbour_discovery() -> Rule {
-    accept(
-        "neighbour discovery",
-        [ETHER_TYPE.is(IPV6), icmp::is_neighbour_discovery()].concat(),
-    )
+    Rule::new("neighbour discovery")
+        .ether_type(IPV6)
+        .with(icmp::is_neighbour_discovery)
+        .accept()
 }

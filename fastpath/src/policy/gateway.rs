@@ -18,13 +18,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use weft_nftables::builder::{IpVersion, accept};
-use weft_nftables::{Element, Expression, Family, Meta, Set, Table, TableChange, TableId};
+use weft_nftables::field::{IIFNAME, OIFNAME};
+use weft_nftables::{Element, Family, IpVersion, Rule, Set, Table, TableChange, TableId};
 use weft_problem::DropReason;
 
 use super::secondary::GATEWAY_BRIDGE;
 use super::{Grant, icmp};
-use crate::drops::{Blame, with_counters};
+use crate::drops::{Blame, DropExt as _, with_counters};
 use crate::names::{BridgeName, table_name};
 use crate::pipeline;
 
@@ -87,51 +87,36 @@ pub(crate) fn opens(changes: &[TableChange], addresses: &BTreeSet<IpAddr>) -> bo
 }
 
 fn table(addresses: &BTreeSet<IpAddr>) -> Table {
+    let start = |interface| {
+        vec![
+            Rule::new("another interface")
+                .ne(interface, GATEWAY_BRIDGE)
+                .accept(),
+            icmp::accept_neighbour_discovery(),
+        ]
+    };
+    let mut from = start(IIFNAME);
+    let mut to = start(OIFNAME);
+
     let mut table = Table::default();
     for ip in IpVersion::ALL {
-        let own = addresses
-            .iter()
-            .copied()
-            .filter(|address| IpVersion::of(*address) == ip);
-        table.sets.insert(
-            ip.name(PERMITS),
-            Set::new(ip.key(), own.map(Element::Address).collect()),
+        let permits = ip.name(PERMITS);
+        from.push(
+            Rule::new(DropReason::PolicyPending)
+                .nfproto(ip)
+                .ip_saddr_not_in(ip, &permits)
+                .drop_counted(Blame::Source),
         );
+        to.push(
+            Rule::new(DropReason::PolicyPending)
+                .nfproto(ip)
+                .ip_daddr_not_in(ip, &permits)
+                .drop_counted(Blame::Destination),
+        );
+        table.add_set(permits, Set::addresses(ip, addresses));
     }
-    let rules = |interface, blame: Blame, address: fn(IpVersion) -> Expression| {
-        let name = [GATEWAY_BRIDGE.as_bytes(), &[0]].concat();
-        let mut rules = vec![
-            accept(
-                "another interface",
-                vec![Expression::Meta(interface), Expression::IsNot(name)],
-            ),
-            IpVersion::V6.restrict(accept(
-                "neighbour discovery",
-                icmp::is_neighbour_discovery(),
-            )),
-        ];
-        rules.extend(IpVersion::ALL.map(|ip| {
-            ip.restrict(blame.drop(
-                DropReason::PolicyPending,
-                vec![address(ip), Expression::NotIn(ip.name(PERMITS))],
-            ))
-        }));
-        rules
-    };
-    let from = rules(Meta::InterfaceIn, Blame::Source, IpVersion::source);
-    let to = rules(
-        Meta::InterfaceOut,
-        Blame::Destination,
-        IpVersion::destination,
-    );
-    table.chains.insert(
-        "prerouting".to_owned(),
-        pipeline::GATEWAY_PERMITS_IN.with(from),
-    );
-    table.chains.insert(
-        "postrouting".to_owned(),
-        pipeline::GATEWAY_PERMITS_OUT.with(to),
-    );
+    table.add_chain("prerouting", pipeline::GATEWAY_PERMITS_IN.with(from));
+    table.add_chain("postrouting", pipeline::GATEWAY_PERMITS_OUT.with(to));
     with_counters(table)
 }
 

@@ -14,46 +14,37 @@
 //! Any other one is crafted, and the bridge would deliver it to whichever MAC address its sender
 //! has chosen.
 
-use weft_nftables::builder::{IpVersion, is_dnat, is_reply, is_snat, rule, within};
-use weft_nftables::{Expression, Rule, Table};
+use weft_nftables::{Chain, IpVersion, Rule, Table, status};
 use weft_problem::DropReason;
 
-use super::add_chain;
-use crate::drops::Blame;
+use crate::drops::{Blame, DropExt as _};
 
 const HAIRPIN: &str = "hairpin";
 
 /// Returns the rules of the chain `evaluate` that send a container's packets to itself to the chain
 /// `hairpin`.
 pub(super) fn dispatch_rules() -> Vec<Rule> {
-    let to_itself = |ip: IpVersion| {
-        let jump = Expression::Jump(HAIRPIN.to_owned());
-        ip.restrict(rule(
-            "to itself",
-            vec![
-                ip.source(),
-                ip.with_destination(),
-                within(&ip.name("itself")),
-                jump,
-            ],
-        ))
-    };
-    IpVersion::ALL.map(to_itself).into()
+    let rules = IpVersion::ALL.map(|ip| {
+        Rule::new("to itself")
+            .nfproto(ip)
+            .in_set([ip.source(), ip.destination()], &ip.name("itself"))
+            .jump(HAIRPIN)
+    });
+    rules.into()
 }
 
 /// Adds the chain `hairpin`.
 pub(super) fn add_to(table: &mut Table) {
-    let rules = vec![
-        rule(
-            "through a service",
-            [is_dnat(), vec![Expression::Return]].concat(),
-        ),
+    let rules = [
+        Rule::new("through a service")
+            .ct_status(status::DNAT)
+            .return_(),
         // A crafted flow from before the first policy has a conntrack entry too, but no SNAT.
-        rule(
-            "reply",
-            [is_reply(), is_snat(), vec![Expression::Return]].concat(),
-        ),
-        Blame::Source.drop(DropReason::PolicyHairpin, Vec::new()),
+        Rule::new("reply")
+            .ct_reply()
+            .ct_status(status::SNAT)
+            .return_(),
+        Rule::new(DropReason::PolicyHairpin).drop_counted(Blame::Source),
     ];
-    add_chain(table, HAIRPIN, rules);
+    table.add_chain(HAIRPIN, Chain::regular(rules));
 }

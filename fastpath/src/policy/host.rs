@@ -29,17 +29,15 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
-use weft_nftables::builder::{IpVersion, accept, goto, is, is_protocol, rule, within};
-use weft_nftables::field::{Field, IP_DADDR, TH_DPORT};
 use weft_nftables::protocol::{TCP, UDP};
-use weft_nftables::{CtKey, Expression, Meta, Rule, Table, state};
+use weft_nftables::{Chain, IpVersion, Rule, Table, state};
 use weft_policy::{DNS_ADDRESS, Direction};
 use weft_problem::DropReason;
 
 use super::conditions::add_addresses;
-use super::{EVALUATE, End, Isolated, add_chain, icmp, is_state, midstream};
-use crate::drops::Blame;
-use crate::nat::rules::{is_not_ours, is_ours};
+use super::{EVALUATE, End, Isolated, icmp, midstream};
+use crate::drops::{Blame, DropExt as _};
+use crate::names::GROUP;
 use crate::pipeline;
 
 const SECONDARY: &str = "secondary";
@@ -64,95 +62,91 @@ fn add_other_bridges(table: &mut Table, isolated: &[Isolated<'_>]) -> Vec<Rule> 
     if addresses.is_empty() {
         return Vec::new();
     }
-    let mut evaluate = |address: fn(IpVersion) -> Field| {
-        Vec::from(IpVersion::ALL.map(|ip| {
-            let set = add_addresses(&mut table.sets, SECONDARY, ip, &addresses);
-            ip.restrict(rule(
-                "on another bridge",
-                vec![address(ip), within(&set), goto(EVALUATE)],
-            ))
-        }))
-    };
-    table.chains.insert(
-        "input".to_owned(),
-        pipeline::POLICY_INPUT.with(evaluate(IpVersion::source)),
-    );
-    evaluate(IpVersion::destination)
+    let mut input = Vec::new();
+    let mut output = Vec::new();
+    for ip in IpVersion::ALL {
+        let set = add_addresses(&mut table.sets, SECONDARY, ip, &addresses);
+        let rule = || Rule::new("on another bridge").nfproto(ip);
+        input.push(rule().ip_saddr_in(ip, &set).goto(EVALUATE));
+        output.push(rule().ip_daddr_in(ip, &set).goto(EVALUATE));
+    }
+    table.add_chain("input", pipeline::POLICY_INPUT.with(input));
+    output
 }
 
 fn add_egress(table: &mut Table, isolated: &[Isolated<'_>]) -> Option<Rule> {
-    let restricted = || {
-        isolated
-            .iter()
-            .filter(|container| container.is_enforced(Direction::Egress))
-    };
-    restricted().next()?;
+    let restricted: Vec<_> = isolated
+        .iter()
+        .filter(|container| container.is_enforced(Direction::Egress))
+        .map(|container| container.member)
+        .collect();
+    if restricted.is_empty() {
+        return None;
+    }
+
     let mut input = Vec::new();
-    if restricted().all(|container| container.member.other_ports.is_empty()) {
-        input.push(accept("not from a container", is_not_ours(Meta::GroupIn)));
+    if restricted
+        .iter()
+        .all(|member| member.other_ports.is_empty())
+    {
+        input.push(
+            Rule::new("not from a container")
+                .iifgroup_not(GROUP)
+                .accept(),
+        );
     }
     for ip in IpVersion::ALL {
-        let addresses = restricted().flat_map(|container| &container.member.addresses);
+        let addresses = restricted.iter().flat_map(|member| &member.addresses);
         let set = add_addresses(&mut table.sets, RESTRICTED, ip, addresses);
-        input.push(ip.restrict(rule(
-            "restricted egress",
-            vec![ip.source(), within(&set), goto(EGRESS)],
-        )));
+        input.push(
+            Rule::new("restricted egress")
+                .nfproto(ip)
+                .ip_saddr_in(ip, &set)
+                .goto(EGRESS),
+        );
     }
     // Anti-spoofing lets every container send address probes and MLD reports from `::`.
-    let anonymous = [
-        is_ours(Meta::GroupIn),
-        IpVersion::V6.source().is(Ipv6Addr::UNSPECIFIED),
-        vec![goto(EGRESS)],
-    ];
-    input.push(IpVersion::V6.restrict(rule("from any container", anonymous.concat())));
-    table
-        .chains
-        .insert("to-host".to_owned(), pipeline::POLICY_TO_HOST.with(input));
-    add_chain(table, EGRESS, egress());
-    add_chain(table, PICKUP, midstream::label_rules());
-    Some(rule(
-        "to a container",
-        [
-            is_ours(Meta::GroupOut),
-            vec![Expression::Jump(PICKUP.to_owned())],
-        ]
-        .concat(),
-    ))
+    input.push(
+        Rule::new("from any container")
+            .nfproto(IpVersion::V6)
+            .iifgroup(GROUP)
+            .ip_saddr(Ipv6Addr::UNSPECIFIED)
+            .goto(EGRESS),
+    );
+
+    table.add_chain("to-host", pipeline::POLICY_TO_HOST.with(input));
+    table.add_chain(EGRESS, Chain::regular(egress()));
+    table.add_chain(PICKUP, Chain::regular(midstream::label_rules()));
+    Some(Rule::new("to a container").oifgroup(GROUP).jump(PICKUP))
 }
 
 fn egress() -> Vec<Rule> {
-    let evaluate = || vec![goto(&End::Client.chain())];
+    let from_client = End::Client.chain();
+    // The DNS server applies the policies itself.
     let query = |protocol| {
-        let conditions = [
-            IP_DADDR.is(DNS_ADDRESS),
-            is_protocol(protocol),
-            TH_DPORT.is(DNS_PORT),
-        ];
-        IpVersion::V4.restrict(accept("DNS query", conditions.concat()))
+        Rule::new("DNS query")
+            .inet_daddr(DNS_ADDRESS)
+            .l4proto(protocol)
+            .dport(DNS_PORT)
+            .accept()
     };
-    let is_link_local = [
-        icmp::is_to_link_local_group(),
-        is_state(state::UNTRACKED | state::INVALID),
-    ]
-    .concat();
     let mut rules = vec![
         query(UDP),
         query(TCP),
-        IpVersion::V6.restrict(accept(
-            "neighbour discovery",
-            icmp::is_neighbour_discovery(),
-        )),
-        IpVersion::V6.restrict(Blame::Source.drop(DropReason::PolicyLinkLocal, is_link_local)),
+        icmp::accept_neighbour_discovery(),
+        Rule::new(DropReason::PolicyLinkLocal)
+            .nfproto(IpVersion::V6)
+            .with(icmp::is_to_link_local_group)
+            .ct_state(state::UNTRACKED | state::INVALID)
+            .drop_counted(Blame::Source),
     ];
     rules.extend(icmp::error_rules());
     rules.extend([
-        rule(
-            "initiator unknown",
-            [midstream::is_labelled(), evaluate()].concat(),
-        ),
-        accept("reply", vec![Expression::Ct(CtKey::Direction), is(&[1])]),
-        rule("to this host", evaluate()),
+        Rule::new("initiator unknown")
+            .ct_label(pipeline::MIDSTREAM)
+            .goto(&from_client),
+        Rule::new("reply").ct_reply().accept(),
+        Rule::new("to this host").goto(&from_client),
     ]);
     rules
 }

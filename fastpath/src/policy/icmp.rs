@@ -12,17 +12,14 @@
 //! evaluated like a ping.
 
 use ipnet::IpNet;
-use weft_nftables::builder::{
-    IpVersion, accept, goto, is, is_message, is_protocol, outside, rule, within,
-};
 use weft_nftables::field::{
-    ICMP_CODE, ICMP_TYPE, IIFNAME, IP6_DADDR, IP6_HOPLIMIT, IP6_LENGTH, IP6_NEXTHDR,
+    Field, ICMP_CODE, ICMP_TYPE, IP6_DADDR, IP6_HOPLIMIT, IP6_LENGTH, IP6_NEXTHDR,
 };
 use weft_nftables::protocol::{ICMP, ICMPV6};
-use weft_nftables::{CtKey, Expression, Rule, Set, Table, state};
+use weft_nftables::{Chain, CtDirection, IpVersion, Rule, RuleBuilder, Set, Table, state};
 use weft_policy::Direction;
 
-use super::{BRIDGES, End, add_chain, is_state, look_up};
+use super::{BRIDGES, End, look_up};
 
 /// The ICMPv6 types of neighbour solicitations and advertisements (RFC 4861).
 const SOLICITATION: u8 = 135;
@@ -42,62 +39,55 @@ const PAIRS: u32 = Set::GROWING;
 /// to their own chains.
 pub(super) fn dispatch_rules() -> Vec<Rule> {
     let mut rules = vec![
-        IpVersion::V6.restrict(accept("neighbour discovery", is_neighbour_discovery())),
-        IpVersion::V6.restrict(accept(
-            "left to the bridge table",
-            [is_to_link_local_group(), is_state(state::UNTRACKED)].concat(),
-        )),
+        accept_neighbour_discovery(),
+        Rule::new("left to the bridge table")
+            .nfproto(IpVersion::V6)
+            .with(is_to_link_local_group)
+            .ct_state(state::UNTRACKED)
+            .accept(),
     ];
     rules.extend(error_rules());
     rules
 }
 
+/// Returns the rule that accepts neighbour discovery in an `inet` table.
+pub(super) fn accept_neighbour_discovery() -> Rule {
+    Rule::new("neighbour discovery")
+        .nfproto(IpVersion::V6)
+        .with(is_neighbour_discovery)
+        .accept()
+}
+
 /// Returns the rules that send ICMP errors to their own chains.
 pub(super) fn error_rules() -> [Rule; 2] {
-    let error = |protocol, ip: IpVersion| {
-        let go_on = vec![goto(&ip.name(ERROR))];
-        rule(
-            "ICMP error",
-            [is_protocol(protocol), is_state(state::RELATED), go_on].concat(),
-        )
-    };
-    [error(ICMP, IpVersion::V4), error(ICMPV6, IpVersion::V6)]
+    [(ICMP, IpVersion::V4), (ICMPV6, IpVersion::V6)].map(|(protocol, ip)| {
+        Rule::new("ICMP error")
+            .l4proto(protocol)
+            .ct_state(state::RELATED)
+            .goto(&ip.name(ERROR))
+    })
 }
 
 /// Matches an IPv6 packet that is a neighbour solicitation or advertisement from this link, with at
 /// most one option and no extension headers.
-pub(super) fn is_neighbour_discovery() -> Vec<Expression> {
-    let is_short = vec![
-        IP6_LENGTH,
-        Expression::AtMost(NEIGHBOUR_LENGTH.to_be_bytes().into()),
-    ];
-    let kind = vec![
-        ICMP_TYPE,
-        Expression::AtLeast(vec![SOLICITATION]),
-        Expression::AtMost(vec![ADVERTISEMENT]),
-    ];
-    [
-        IP6_NEXTHDR.is(ICMPV6),
-        IP6_HOPLIMIT.is(NOT_ROUTED),
-        is_short,
-        kind,
-    ]
-    .concat()
+pub(super) fn is_neighbour_discovery(rule: RuleBuilder) -> RuleBuilder {
+    rule.eq(IP6_NEXTHDR, ICMPV6)
+        .eq(IP6_HOPLIMIT, NOT_ROUTED)
+        .le(IP6_LENGTH, NEIGHBOUR_LENGTH)
+        .between(ICMP_TYPE, SOLICITATION, ADVERTISEMENT)
 }
 
 /// Matches an IPv6 packet with ICMPv6 to `ff02::/16`, which no router forwards.
-pub(super) fn is_to_link_local_group() -> Vec<Expression> {
-    [is_protocol(ICMPV6), IP6_DADDR.starts_with(&[0xff, 0x02])].concat()
+pub(super) fn is_to_link_local_group(rule: RuleBuilder) -> RuleBuilder {
+    rule.l4proto(ICMPV6).starts_with(IP6_DADDR, [0xff, 0x02])
 }
 
 /// Adds the chains that evaluate ICMP errors, and their sets. `ranges` are the networks of the
 /// containers.
 pub(super) fn add_to(table: &mut Table, ranges: &[IpNet]) {
     for ip in IpVersion::ALL {
-        add_chain(table, &ip.name(ERROR), errors(ip, ranges));
-        table
-            .sets
-            .insert(ip.name(ERROR), Set::dynamic(ip.pair(), 1, PAIRS));
+        table.add_chain(ip.name(ERROR), Chain::regular(errors(ip, ranges)));
+        table.add_set(ip.name(ERROR), Set::dynamic(ip.pair(), 1, PAIRS));
     }
 }
 
@@ -110,49 +100,52 @@ pub(super) fn add_to(table: &mut Table, ranges: &[IpNet]) {
 /// The chain always ends in a verdict. If it returned, the caller would mark the related connection
 /// as allowed.
 fn errors(ip: IpVersion, ranges: &[IpNet]) -> Vec<Rule> {
-    // The ICMP type and code of "fragmentation needed" (RFC 792) or "packet too big" (RFC 4443).
-    let too_big = match ip {
-        IpVersion::V4 => [is_message(ICMP, 3), ICMP_CODE.is(4_u8)],
-        IpVersion::V6 => [is_message(ICMPV6, 2), ICMP_CODE.is(0_u8)],
-    };
-    let sender = vec![ip.source(), ip.with_destination(), within(&ip.name(ERROR))];
-    let other_end = |reply: bool| {
-        let direction = vec![Expression::Ct(CtKey::Direction), is(&[u8::from(reply)])];
-        let source = Expression::CtSource {
-            reply,
-            ipv6: ip == IpVersion::V6,
-        };
-        let remember = vec![
-            source,
-            ip.with_destination(),
-            Expression::UpdateSet(ip.name(ERROR)),
-        ];
-        rule(
-            "record the other end",
-            [direction, ip.only(), remember].concat(),
-        )
-    };
-    let too_big_beyond = |reply: bool| {
-        let end = || Expression::CtSource {
-            reply,
-            ipv6: ip == IpVersion::V6,
-        };
-        let ranges = ranges
-            .iter()
-            .filter(|range| IpVersion::of(range.addr()) == ip);
-        let is_external = ranges.flat_map(|range| outside(end(), *range));
-        let conditions = too_big.concat().into_iter().chain(is_external);
-        ip.restrict(accept("packet too big", conditions.collect()))
-    };
+    let directions = [CtDirection::Original, CtDirection::Reply];
+    let expected = ip.name(ERROR);
+
     let mut rules = vec![
-        accept("routed through this host", IIFNAME.not_within(BRIDGES)),
-        other_end(false),
-        other_end(true),
-        ip.restrict(accept("from the other end", sender)),
+        Rule::new("routed through this host")
+            .iifname_not_in(BRIDGES)
+            .accept(),
     ];
+    for direction in directions {
+        let other_end = Field::ct_saddr(direction, ip);
+        rules.push(
+            Rule::new("record the other end")
+                .ct_direction(direction)
+                .nfproto(ip)
+                .update(&expected, [other_end, ip.destination()])
+                .build(),
+        );
+    }
+    rules.push(
+        Rule::new("from the other end")
+            .nfproto(ip)
+            .in_set([ip.source(), ip.destination()], &expected)
+            .accept(),
+    );
+
+    // "Packet too big" stands between the two lookups, so that only egress policies apply to it.
     rules.extend(look_up(Direction::Egress, End::Client));
-    rules.extend([false, true].map(too_big_beyond));
+    rules.extend(directions.map(|direction| accept_too_big(ip, direction, ranges)));
     rules.extend(look_up(Direction::Ingress, End::Client));
-    rules.push(accept("allowed", Vec::new()));
+    rules.push(Rule::new("allowed").accept());
     rules
+}
+
+/// Returns the rule that accepts "packet too big" about a connection whose source in this
+/// `direction` is outside the overlay.
+fn accept_too_big(ip: IpVersion, direction: CtDirection, ranges: &[IpNet]) -> Rule {
+    let rule = Rule::new("packet too big").nfproto(ip);
+    // The ICMP type and code of "fragmentation needed" (RFC 792) or "packet too big" (RFC 4443).
+    let mut rule = match ip {
+        IpVersion::V4 => rule.icmp_type(3).eq(ICMP_CODE, 4_u8),
+        IpVersion::V6 => rule.icmpv6_type(2).eq(ICMP_CODE, 0_u8),
+    };
+    for range in ranges {
+        if IpVersion::of(range.addr()) == ip {
+            rule = rule.ne(Field::ct_saddr(direction, ip), *range);
+        }
+    }
+    rule.accept()
 }

@@ -25,10 +25,10 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use weft_nftables::builder::rule;
-use weft_nftables::{Chain, CtKey, Element, Expression, Key, Set, Table, state};
+use weft_nftables::field::{CT_MARK, IIFNAME, OIFNAME};
+use weft_nftables::{Chain, Element, Key, Rule, RuleBuilder, Set, Table, state};
 
-use super::{EVALUATE, FORWARD, interfaces, is_state};
+use super::{EVALUATE, FORWARD};
 use crate::names::BridgeName;
 use crate::pipeline::VERDICT_MARKS;
 
@@ -92,53 +92,38 @@ fn current(mark: u32) -> Set {
 /// Only connections between containers are marked, because policy routing may depend on the mark of
 /// any other connection.
 fn forward(evaluation: &Chain, bridge: &BridgeName, mark: u32) -> Chain {
-    let bytes = |number: u32| number.to_ne_bytes().to_vec();
-    let has = |mark: u32| vec![Expression::Ct(CtKey::Mark), Expression::Is(bytes(mark))];
-    let has_ours = || {
-        let first = Expression::Masked(bytes(OUR_MARKS_MASK));
-        vec![
-            Expression::Ct(CtKey::Mark),
-            first,
-            Expression::Is(bytes(VERDICT_MARKS)),
-        ]
-    };
-    let is_old = vec![
-        Expression::Ct(CtKey::Mark),
-        Expression::NotIn(CURRENT.to_owned()),
+    let bridge = padded(bridge);
+    let allowed = || Rule::new("allowed").eq(IIFNAME, bridge).eq(OIFNAME, bridge);
+    let has_our_mark = |rule: RuleBuilder| rule.bits_eq(CT_MARK, OUR_MARKS_MASK, VERDICT_MARKS);
+
+    let mut rules = vec![
+        Rule::new("cached verdict")
+            .ct_state(state::NEW | state::ESTABLISHED)
+            .ct_mark(mark)
+            .accept(),
     ];
-    let between = interfaces(&Expression::Is(padded(bridge)));
-    let write = vec![
-        Expression::Value(bytes(mark)),
-        Expression::SetCt(CtKey::Mark),
-    ];
-    let allowed = |before| rule("allowed", [between.clone(), before, write.clone()].concat());
-    let known = [
-        is_state(state::NEW | state::ESTABLISHED),
-        has(mark),
-        vec![Expression::Accept],
-    ];
-    let again = [
-        has_ours(),
-        is_old,
-        vec![Expression::Jump(EVALUATE.to_owned())],
-    ];
-    let before = vec![rule("cached verdict", known.concat())];
-    let after = vec![
-        allowed(has(0)),
-        allowed(has_ours()),
-        rule("policies changed during evaluation", again.concat()),
-    ];
+    rules.extend_from_slice(&evaluation.rules);
+    rules.extend([
+        // A mark of another program matches neither of these two rules, and so is preserved.
+        allowed().ct_mark(0).set(CT_MARK, mark).build(),
+        allowed().with(has_our_mark).set(CT_MARK, mark).build(),
+        Rule::new("policies changed during evaluation")
+            .with(has_our_mark)
+            .not_in_set(CT_MARK, CURRENT)
+            .jump(EVALUATE),
+    ]);
     Chain {
         base: evaluation.base.clone(),
-        rules: [before, evaluation.rules.clone(), after].concat(),
+        rules,
     }
 }
 
 /// Returns the bridge name padded to `IFNAMSIZ`, as the kernel compares it.
-fn padded(bridge: &BridgeName) -> Vec<u8> {
-    let mut name = bridge.as_str().as_bytes().to_vec();
-    name.resize(16, 0);
-    name
+fn padded(bridge: &BridgeName) -> [u8; libc::IFNAMSIZ] {
+    let name = bridge.as_str().as_bytes();
+    let mut padded = [0; libc::IFNAMSIZ];
+    padded[..name.len()].copy_from_slice(name);
+    padded
 }
 
 /// Whether two tables are equal apart from their marks.

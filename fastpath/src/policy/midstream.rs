@@ -16,13 +16,12 @@
 //! first seconds after the table was created (`@young`). The label only ever adds checks, so a
 //! sender gains nothing by choosing its flags or ports.
 
-use weft_nftables::builder::{goto, is_protocol, rule};
-use weft_nftables::field::{META_L4PROTO, TCP_FLAGS};
+use weft_nftables::field::{META_L4PROTO, TCP_FLAGS, TH_DPORT, TH_SPORT};
 use weft_nftables::protocol::{TCP, UDP};
-use weft_nftables::{Element, Expression, Key, Rule, Set, Table, state};
+use weft_nftables::{Chain, Element, Key, Rule, Set, Table, state};
 use weft_policy::Direction;
 
-use super::{End, add_chain, is_state, look_up};
+use super::{End, look_up};
 use crate::pipeline;
 
 /// The TCP flags SYN and ACK.
@@ -39,69 +38,49 @@ const MIDSTREAM: &str = "midstream";
 /// chain `midstream`.
 pub(super) fn dispatch_rules() -> Vec<Rule> {
     let mut rules = label_rules();
-    rules.push(rule(
-        "initiator unknown",
-        [is_labelled(), vec![goto(MIDSTREAM)]].concat(),
-    ));
+    rules.push(
+        Rule::new("initiator unknown")
+            .ct_label(pipeline::MIDSTREAM)
+            .goto(MIDSTREAM),
+    );
     rules
-}
-
-/// Matches the packets of a connection that was picked up mid-stream.
-pub(super) fn is_labelled() -> Vec<Expression> {
-    pipeline::MIDSTREAM.is_set()
 }
 
 /// Returns the rules that label mid-stream pickups.
 pub(super) fn label_rules() -> Vec<Rule> {
-    let label = || pipeline::MIDSTREAM.set();
-    let no_beginning = vec![
-        TCP_FLAGS,
-        Expression::Masked(vec![SYN | ACK]),
-        Expression::IsNot(vec![SYN]),
-    ];
-    let young = META_L4PROTO.within("young");
     vec![
-        rule(
-            "TCP picked up mid-stream",
-            [
-                is_state(state::NEW),
-                is_protocol(TCP),
-                no_beginning,
-                label(),
-            ]
-            .concat(),
-        ),
-        rule(
-            "UDP picked up mid-stream",
-            [is_state(state::NEW), young, looks_like_a_reply(), label()].concat(),
-        ),
+        Rule::new("TCP picked up mid-stream")
+            .ct_state(state::NEW)
+            .l4proto(TCP)
+            .bits_ne(TCP_FLAGS, SYN | ACK, SYN)
+            .ct_label_set(pipeline::MIDSTREAM)
+            .build(),
+        // A packet from a non-ephemeral port to an ephemeral one looks like a reply.
+        Rule::new("UDP picked up mid-stream")
+            .ct_state(state::NEW)
+            .in_set(META_L4PROTO, "young")
+            .le(TH_SPORT, CLIENT_PORTS - 1)
+            .ge(TH_DPORT, CLIENT_PORTS)
+            .ct_label_set(pipeline::MIDSTREAM)
+            .build(),
     ]
 }
 
 /// Adds the chain that evaluates connections picked up mid-stream, with each end as the client, and
 /// its set.
 pub(super) fn add_to(table: &mut Table) {
-    let both_ways = End::ALL.map(|sender| {
-        Direction::ALL
-            .map(|direction| look_up(direction, sender))
-            .concat()
-    });
-    add_chain(table, MIDSTREAM, both_ways.concat());
+    let mut rules = Vec::new();
+    for sender in End::ALL {
+        for direction in Direction::ALL {
+            rules.extend(look_up(direction, sender));
+        }
+    }
+    table.add_chain(MIDSTREAM, Chain::regular(rules));
+
+    // The set is a timer: its only element expires, and no rule adds it again.
     let young = Set {
         elements: [Element::Protocol(UDP)].into(),
         ..Set::dynamic(Key::Protocol, YOUNG, 1)
     };
-    table.sets.insert("young".to_owned(), young);
-}
-
-/// Matches packets from a non-ephemeral port to an ephemeral one.
-fn looks_like_a_reply() -> Vec<Expression> {
-    let [below, first] = [CLIENT_PORTS - 1, CLIENT_PORTS].map(|port| port.to_be_bytes().to_vec());
-    let [source, destination] = End::ALL.map(|end| end.port(End::Client));
-    vec![
-        source,
-        Expression::AtMost(below),
-        destination,
-        Expression::AtLeast(first),
-    ]
+    table.add_set("young", young);
 }

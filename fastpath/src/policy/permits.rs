@@ -38,14 +38,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use weft_nftables::builder::{goto, is, rule, within};
 use weft_nftables::ether_type::ARP;
-use weft_nftables::field::{ARP_DADDR_IP, ETHER_TYPE, IIFNAME, concat};
-use weft_nftables::{Element, Expression, Family, Key, Meta, Set, Table, TableChange, TableId};
+use weft_nftables::field::{ARP_DADDR_IP, IIFNAME, OIFNAME};
+use weft_nftables::{Chain, Element, Family, Key, Rule, Set, Table, TableChange, TableId};
 use weft_problem::DropReason;
 
-use super::add_chain;
-use crate::drops::{Blame, with_counters};
+use crate::drops::{Blame, DropExt as _, with_counters};
 use crate::names::{BridgeName, GROUP, table_name};
 use crate::pipeline;
 
@@ -97,73 +95,54 @@ impl Permits {
     }
 
     fn table(&self, bridge: &BridgeName) -> Table {
-        let interfaces = |names: &BTreeSet<String>| {
-            Set::new(
-                Key::Interface,
-                names.iter().cloned().map(Element::Interface).collect(),
-            )
-        };
-        let sets = [
-            (PERMITS, interfaces(&self.ports)),
-            (CLOSED, interfaces(&self.closed_elsewhere)),
-            (
-                STAMP.0,
-                Set::new(STAMP.1, self.stamp.into_iter().map(Element::Mark).collect()),
-            ),
-            (ASKED.0, Set::dynamic(ASKED.1, ASKED_TIMEOUT, ASKED_SIZE)),
-        ];
-        let mut table = Table {
-            sets: sets.map(|(name, set)| (name.to_owned(), set)).into(),
-            ..Table::default()
-        };
-        let from = self
-            .is_closed(bridge, Meta::InterfaceIn, Meta::GroupIn)
-            .map(|closed| rule("closed port", [closed, vec![goto(FROM_CLOSED)]].concat()));
-        let to = self
-            .is_closed(bridge, Meta::InterfaceOut, Meta::GroupOut)
-            .map(|closed| Blame::OutputPort.drop(DropReason::PolicyPending, closed));
-        table.chains.insert(
-            "prerouting".to_owned(),
-            pipeline::PERMITS_IN.with(from.collect()),
-        );
-        table.chains.insert(
-            "postrouting".to_owned(),
-            pipeline::PERMITS_OUT.with(to.collect()),
-        );
-        let remember = concat(
-            [IIFNAME, ARP_DADDR_IP],
-            Expression::UpdateSet(ASKED.0.to_owned()),
-        );
-        let rules = vec![
-            rule(
-                "record the ARP request",
-                [ETHER_TYPE.is(ARP), remember].concat(),
-            ),
-            Blame::InputPort.drop(DropReason::PolicyPending, Vec::new()),
-        ];
-        add_chain(&mut table, FROM_CLOSED, rules);
-        with_counters(table)
-    }
+        let (stamp, stamp_key) = STAMP;
+        let (asked, asked_key) = ASKED;
+        let stamps = self.stamp.into_iter().map(Element::Mark);
+        let mut table = Table::default();
+        table.add_set(PERMITS, Set::interfaces(&self.ports));
+        table.add_set(CLOSED, Set::interfaces(&self.closed_elsewhere));
+        table.add_set(stamp, Set::new(stamp_key, stamps.collect()));
+        table.add_set(asked, Set::dynamic(asked_key, ASKED_TIMEOUT, ASKED_SIZE));
 
-    /// Returns the conditions for a closed port on our bridge, and for one on another bridge.
-    fn is_closed(
-        &self,
-        bridge: &BridgeName,
-        name: Meta,
-        group: Meta,
-    ) -> impl Iterator<Item = Vec<Expression>> {
-        let ours = vec![
-            Expression::Meta(name),
-            is(bridge.host_veths().as_bytes()),
-            Expression::Meta(name),
-            Expression::NotIn(PERMITS.to_owned()),
-            Expression::Meta(group),
-            is(&GROUP.to_ne_bytes()),
+        let mut from = vec![
+            Rule::new("closed port")
+                .starts_with(IIFNAME, bridge.host_veths())
+                .iifname_not_in(PERMITS)
+                .iifgroup(GROUP)
+                .goto(FROM_CLOSED),
+        ];
+        let mut to = vec![
+            Rule::new(DropReason::PolicyPending)
+                .starts_with(OIFNAME, bridge.host_veths())
+                .oifname_not_in(PERMITS)
+                .oifgroup(GROUP)
+                .drop_counted(Blame::OutputPort),
         ];
         // Every frame would pay for a lookup in the empty set.
-        let other = (!self.closed_elsewhere.is_empty())
-            .then(|| vec![Expression::Meta(name), within(CLOSED)]);
-        [ours].into_iter().chain(other)
+        if !self.closed_elsewhere.is_empty() {
+            from.push(
+                Rule::new("closed port")
+                    .iifname_in(CLOSED)
+                    .goto(FROM_CLOSED),
+            );
+            to.push(
+                Rule::new(DropReason::PolicyPending)
+                    .oifname_in(CLOSED)
+                    .drop_counted(Blame::OutputPort),
+            );
+        }
+        let from_closed = [
+            Rule::new("record the ARP request")
+                .ether_type(ARP)
+                .update(asked, [IIFNAME, ARP_DADDR_IP])
+                .build(),
+            Rule::new(DropReason::PolicyPending).drop_counted(Blame::InputPort),
+        ];
+
+        table.add_chain("prerouting", pipeline::PERMITS_IN.with(from));
+        table.add_chain("postrouting", pipeline::PERMITS_OUT.with(to));
+        table.add_chain(FROM_CLOSED, Chain::regular(from_closed));
+        with_counters(table)
     }
 
     /// Returns these permits without those that the kernel lacks and that `may_add` rejects.

@@ -17,15 +17,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use weft_nftables::builder::{IpVersion, inside, is_protocol};
 use weft_nftables::ether_type::IPV4;
-use weft_nftables::field::{IIFNAME, IP_DADDR, META_PROTOCOL, TH_DPORT};
-use weft_nftables::{Element, Family, Key, Set, Table, TableId};
-use weft_policy::Protocol;
+use weft_nftables::protocol::{TCP, UDP};
+use weft_nftables::{Family, IpVersion, Rule, RuleBuilder, Set, Table, TableId};
 use weft_problem::DropReason;
 
 use crate::MacAddr;
-use crate::drops::{Blame, with_counters};
+use crate::drops::{Blame, DropExt as _, with_counters};
 use crate::names::{BridgeName, table_name};
 use crate::pipeline;
 use crate::vxlan::filter::{Filter, LOOPBACK};
@@ -126,42 +124,39 @@ pub(crate) fn table_id(family: Family, bridge: &BridgeName) -> TableId {
 
 /// Builds the table (`bridge` or `inet`) that blocks secondary interfaces from the mesh ports.
 pub(crate) fn table(family: Family, filter: &Filter, ingress: &BTreeSet<String>) -> Table {
-    let is_ipv4 = if family == Family::Bridge {
-        META_PROTOCOL.is(IPV4)
-    } else {
-        IpVersion::V4.only()
+    let is_ipv4 = |rule: RuleBuilder| {
+        if family == Family::Bridge {
+            rule.meta_protocol(IPV4)
+        } else {
+            rule.nfproto(IpVersion::V4)
+        }
     };
-    let from_container = IIFNAME.within(INTERFACES);
-    let to_loopback = inside(IP_DADDR, LOOPBACK);
-    let mut rules = vec![Blame::InputPort.drop(
-        DropReason::LoopbackAddress,
-        [is_ipv4, to_loopback, from_container].concat(),
-    )];
-    for (protocol, ports) in [
-        (Protocol::Tcp, &filter.mesh_tcp),
-        (Protocol::Udp, &filter.mesh_udp),
-    ] {
+    let mut rules = vec![
+        Rule::new(DropReason::LoopbackAddress)
+            .with(is_ipv4)
+            .ip_daddr(LOOPBACK)
+            .iifname_in(INTERFACES)
+            .drop_counted(Blame::InputPort),
+    ];
+    for (protocol, ports) in [(TCP, &filter.mesh_tcp), (UDP, &filter.mesh_udp)] {
         for port in ports {
-            let conditions = [
-                TH_DPORT.is(*port),
-                is_protocol(protocol.number()),
-                IIFNAME.within(INTERFACES),
-            ];
-            rules.push(Blame::InputPort.drop(DropReason::MeshPort, conditions.concat()));
+            rules.push(
+                Rule::new(DropReason::MeshPort)
+                    .dport(*port)
+                    .l4proto(protocol)
+                    .iifname_in(INTERFACES)
+                    .drop_counted(Blame::InputPort),
+            );
         }
     }
-    let interfaces = Set::new(
-        Key::Interface,
-        ingress.iter().cloned().map(Element::Interface).collect(),
-    );
+
     let base = if family == Family::Bridge {
         pipeline::SECONDARY_FRAMES
     } else {
         pipeline::SECONDARY_PACKETS
     };
-    with_counters(Table {
-        flags: 0,
-        chains: [("prerouting".to_owned(), base.with(rules))].into(),
-        sets: [(INTERFACES.to_owned(), interfaces)].into(),
-    })
+    let mut table = Table::default();
+    table.add_chain("prerouting", base.with(rules));
+    table.add_set(INTERFACES, Set::interfaces(ingress));
+    with_counters(table)
 }

@@ -2,7 +2,7 @@
 //! rules allow.
 
 use serde_json::{Value, json};
-use weft_nftables::TableState;
+use weft_nftables::{Expression, TableState};
 use weft_policy::{Kind, Object, Objects, Pod, labels};
 
 use super::*;

@@ -19,24 +19,17 @@
 //!
 //! When Docker or an administrator sets `ip_forward`, the restriction ends.
 
-use weft_nftables::builder::{IpVersion, accept, is_dnat, is_message, is_reply, suppress};
-use weft_nftables::field::{IIFNAME, OIFNAME};
-use weft_nftables::protocol::{ICMP, ICMPV6};
-use weft_nftables::{Family, Meta, Table, TableChange, TableId};
+use weft_nftables::{Family, IpVersion, Rule, Set, Table, TableChange, TableId, status};
 use weft_problem::DropReason;
 
 use super::routing::HostRouting;
-use super::rules::{bridged_frames, interfaces};
+use super::rules::is_bridged;
 use super::{HERE, SubnetRoutes, mark};
-use crate::drops::drop;
-use crate::names::{BridgeName, table_name};
-use crate::nat::rules::is_ours;
-use crate::pipeline::{self, is_mark};
+use crate::names::{BridgeName, GROUP, table_name};
+use crate::pipeline;
+use crate::vip::egress::icmp_redirect;
 
 const WHAT: &str = "forwarding filter";
-/// The IP protocols and ICMP types of redirects (RFC 792, RFC 4861).
-const REDIRECTS: [(IpVersion, u8, u8); 2] =
-    [(IpVersion::V4, ICMP, 5), (IpVersion::V6, ICMPV6, 137)];
 
 /// The forwarding of one IP version on one interface.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -99,42 +92,52 @@ fn table(
     host: &HostRouting,
     bridge: &BridgeName,
 ) -> Table {
-    let mut table = Table::default();
-    let mut output = Vec::new();
     let mut forward = vec![
-        accept("to the overlay", is_ours(Meta::GroupOut)),
-        accept("from the overlay", is_ours(Meta::GroupIn)),
+        Rule::new("to the overlay").oifgroup(GROUP).accept(),
+        Rule::new("from the overlay").iifgroup(GROUP).accept(),
     ];
-    for (name, is_bridged) in bridged_frames(host) {
-        forward.push(accept("bridged", [is_bridged, OIFNAME.is(name)].concat()));
+    for (name, mac) in &host.bridges {
+        forward.push(
+            Rule::new("bridged")
+                .with(is_bridged(name, *mac))
+                .oifname(name)
+                .accept(),
+        );
     }
     if has_kube_proxy {
         // A node port may lead to a pod on another node's host network.
-        forward.push(accept("Kubernetes service", is_dnat()));
+        forward.push(
+            Rule::new("Kubernetes service")
+                .ct_status(status::DNAT)
+                .accept(),
+        );
     }
     if !subnets.own.is_empty() {
-        forward.push(accept(
-            "between subnets of this host",
-            is_mark(mark(bridge, HERE)),
-        ));
-        forward.push(accept("reply", is_reply()));
+        forward.extend([
+            Rule::new("between subnets of this host")
+                .mark(mark(bridge, HERE))
+                .accept(),
+            Rule::new("reply").ct_reply().accept(),
+        ]);
     }
-    for (version, protocol, redirect) in REDIRECTS {
-        let set = version.name("opened");
-        forward.push(version.restrict(drop(DropReason::NotARouter, IIFNAME.within(&set))));
+
+    let mut table = Table::default();
+    let mut output = Vec::new();
+    for ip in IpVersion::ALL {
+        let opened = ip.name("opened");
+        forward.push(
+            Rule::new(DropReason::NotARouter)
+                .nfproto(ip)
+                .iifname_in(&opened)
+                .counter()
+                .drop(),
+        );
         // The kernel sends a redirect before the packet is filtered, and the sender would then
         // bypass this host.
-        output.push(suppress(
-            "ICMP redirect",
-            [is_message(protocol, redirect), OIFNAME.within(&set)].concat(),
-        ));
-        table.sets.insert(set, interfaces(host.opened(version)));
+        output.push(icmp_redirect(ip).oifname_in(&opened).drop());
+        table.add_set(opened, Set::interfaces(host.opened(ip)));
     }
-    table
-        .chains
-        .insert("forward".to_owned(), pipeline::NOT_A_ROUTER.with(forward));
-    table
-        .chains
-        .insert("output".to_owned(), pipeline::NIC_REDIRECTS.with(output));
+    table.add_chain("forward", pipeline::NOT_A_ROUTER.with(forward));
+    table.add_chain("output", pipeline::NIC_REDIRECTS.with(output));
     table
 }

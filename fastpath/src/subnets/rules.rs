@@ -35,30 +35,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use weft_nftables::builder::{
-    IpVersion, accept, destination_port, from, goto, inside, is_dnat, is_ethernet, is_original,
-    is_protocol, is_reply, is_state, octets, outside, rule, to,
-};
-use weft_nftables::field::{ETHER_DADDR, ETHER_SADDR, IIFNAME, OIFNAME, TCP_FLAGS};
+use weft_nftables::field::{ETHER_DADDR, ETHER_SADDR, Field, TCP_FLAGS};
 use weft_nftables::protocol::TCP;
 use weft_nftables::{
-    Chain, CtKey, Element, Expression, Family, Key, Meta, Rule, Set, Table, TableChange, TableId,
-    state,
+    Chain, CtDirection, Family, IpVersion, Label, Rule, RuleBuilder, Set, Table, TableChange,
+    TableId, state, status,
 };
 use weft_problem::DropReason;
 
 use super::routing::HostRouting;
 use super::{HERE, NOWHERE, NextHop, SubnetRoutes, mark};
 use crate::MacAddr;
-use crate::drops::drop;
-use crate::names::{BridgeName, table_name};
+use crate::names::{BridgeName, GROUP, table_name};
 use crate::nat::Reserved;
-use crate::nat::rules::{is_not_ours, is_ours};
-use crate::pipeline::{
-    self, BY_ANNOUNCER, BY_NIC, Label, MARK_UNDERLAY, has_mark, is_mark, route_marks_of, set_mark,
-};
+use crate::pipeline::{self, BY_ANNOUNCER, BY_NIC, MARK_UNDERLAY, MarkExt as _, route_marks_of};
 use crate::vip::DesiredVips;
-use crate::vip::egress::{is_not_unicast, marked, suppress_redirects};
+use crate::vip::egress::{marked, suppress_redirects};
 
 const WHAT: &str = "subnet routes";
 const BRIDGES: &str = "bridges";
@@ -96,158 +88,165 @@ impl SubnetRules<'_> {
 
     fn table(&self) -> Table {
         let numbers = self.subnets.numbered();
-        let mut arrival = vec![rule("through the overlay", BY_ANNOUNCER.set())];
-        let mut back = Vec::new();
-        for (mac, number) in numbers
-            .iter()
-            .filter(|(_, number)| **number < SubnetRoutes::SYMMETRIC)
-        {
-            let from_it = [is_ethernet(), ETHER_SADDR.is(mac.octets())].concat();
-            arrival.push(rule(
-                "from an announcer",
-                [from_it, Label(*number).set()].concat(),
-            ));
-            back.push(accept(
-                "to that announcer",
-                [Label(*number).is_set(), self.mark_for(*number)].concat(),
-            ));
-        }
-        back.push(branch("by the route", Vec::new(), "select"));
-        let mut output = suppress_redirects();
-        output.push(branch("reply", is_reply(), "replies"));
-        let regular = |rules| Chain { base: None, rules };
-        let chains = [
-            ("prerouting", pipeline::ROUTE_MARK.with(self.prerouting())),
-            ("own-replies", pipeline::ROUTE_REPLIES.with(output)),
-            ("arrival", regular(arrival)),
-            ("replies", regular(self.replies())),
-            ("back", regular(back)),
-            (
-                "underlay",
-                regular(to_remote(
-                    "past the guard",
-                    &[is_mark(0), set_mark(MARK_UNDERLAY)].concat(),
-                )),
-            ),
-            (
-                "refused",
-                regular(to_remote("no route leads back", &self.mark_for(NOWHERE))),
-            ),
-            ("machine", regular(self.machine())),
-            ("select", regular(self.select(&numbers))),
-            ("forward", pipeline::ROUTE_FORWARD.with(self.forward())),
-            ("by-nic", regular(by_nic())),
-            ("inbound", regular(self.inbound())),
-            ("deliver", regular(self.deliver())),
-            (
-                "postrouting",
-                pipeline::ROUTE_SNAT.with(self.translations()),
-            ),
-            ("from-host", regular(self.host_translations())),
-            ("unmark", pipeline::ROUTE_UNMARK.with(self.unmark())),
-            ("unrouted", regular(self.unrouted())),
+        let mut arrival = vec![
+            Rule::new("through the overlay")
+                .ct_label_set(BY_ANNOUNCER)
+                .build(),
         ];
-        let chains = chains
-            .into_iter()
-            .map(|(name, chain)| (name.to_owned(), chain))
-            .collect();
-        Table {
-            chains,
-            sets: self.sets(),
-            ..Table::default()
+        let mut back = Vec::new();
+        for (mac, &number) in &numbers {
+            // There are no labels for higher numbers, so those replies take the route of their
+            // subnet.
+            if number >= SubnetRoutes::SYMMETRIC {
+                continue;
+            }
+            arrival.push(
+                Rule::new("from an announcer")
+                    .iiftype_ether()
+                    .eq(ETHER_SADDR, mac.octets())
+                    .ct_label_set(Label(number))
+                    .build(),
+            );
+            back.push(
+                Rule::new("to that announcer")
+                    .ct_label(Label(number))
+                    .mark_set(self.mark(number))
+                    .accept(),
+            );
         }
+        back.push(Rule::new("by the route").goto("select"));
+
+        let mut output = suppress_redirects();
+        output.push(Rule::new("reply").ct_reply().goto("replies"));
+        let underlay = IpVersion::ALL.map(|ip| {
+            Rule::new("past the guard")
+                .with(is_to_remote(ip))
+                .mark(0)
+                .mark_set(MARK_UNDERLAY)
+                .build()
+        });
+        let refused = IpVersion::ALL.map(|ip| {
+            Rule::new("no route leads back")
+                .with(is_to_remote(ip))
+                .mark_set(self.mark(NOWHERE))
+                .build()
+        });
+
+        let mut table = Table::default();
+        self.add_sets(&mut table);
+        table.add_chain("prerouting", pipeline::ROUTE_MARK.with(self.prerouting()));
+        table.add_chain("own-replies", pipeline::ROUTE_REPLIES.with(output));
+        table.add_chain("arrival", Chain::regular(arrival));
+        table.add_chain("by-nic", Chain::regular(by_nic()));
+        table.add_chain("replies", Chain::regular(self.replies()));
+        table.add_chain("back", Chain::regular(back));
+        table.add_chain("underlay", Chain::regular(underlay));
+        table.add_chain("refused", Chain::regular(refused));
+        table.add_chain("machine", Chain::regular(self.machine()));
+        table.add_chain("select", Chain::regular(self.select(&numbers)));
+
+        table.add_chain("forward", pipeline::ROUTE_FORWARD.with(self.forward()));
+        table.add_chain("inbound", Chain::regular(self.inbound()));
+        table.add_chain("deliver", Chain::regular(self.deliver()));
+
+        table.add_chain(
+            "postrouting",
+            pipeline::ROUTE_SNAT.with(self.translations()),
+        );
+        table.add_chain("from-host", Chain::regular(self.host_translations()));
+        table.add_chain("unmark", pipeline::ROUTE_UNMARK.with(self.unmark()));
+        table.add_chain("unrouted", Chain::regular(self.unrouted()));
+        table
     }
 
-    fn sets(&self) -> BTreeMap<String, Set> {
+    fn add_sets(&self, table: &mut Table) {
         let Self { subnets, host, .. } = self;
-        let bridges = interfaces(subnets.other_bridges.iter().map(String::as_str));
-        let mut sets = BTreeMap::from([(BRIDGES.to_owned(), bridges)]);
-        let clients = subnets.clients.keys().copied().collect();
+        table.add_set(BRIDGES, Set::interfaces(&subnets.other_bridges));
         let peers = &subnets.peers | &self.vips.closed;
         let targets = subnets.targets(host);
-        for version in IpVersion::ALL {
-            let has_version = |address: &IpAddr| IpVersion::of(*address) == version;
-            for (name, addresses) in [("peers", &peers), ("clients", &clients)] {
-                let elements = addresses
-                    .iter()
-                    .copied()
-                    .filter(has_version)
-                    .map(Element::Address);
-                sets.insert(
-                    version.name(name),
-                    Set::new(version.key(), elements.collect()),
-                );
-            }
+        for ip in IpVersion::ALL {
+            table.add_set(ip.name("peers"), Set::addresses(ip, &peers));
+            table.add_set(
+                ip.name("clients"),
+                Set::addresses(ip, subnets.clients.keys()),
+            );
             let remote = targets
                 .iter()
-                .filter(|(prefix, target)| target.is_remote() && has_version(&prefix.addr()));
-            let remote = intervals(remote.map(|(prefix, _)| *prefix));
-            sets.insert(version.name("remote"), Set::ranges(version.key(), &remote));
+                .filter(|(prefix, target)| target.is_remote() && IpVersion::of(prefix.addr()) == ip)
+                .map(|(prefix, _)| *prefix);
+            table.add_set(ip.name("remote"), Set::ranges(ip.key(), &intervals(remote)));
 
             // Without subnet routes, the host forwards nothing from the limited interfaces, and
             // everything from the others.
-            let mut limited: BTreeSet<&str> = host.opened(version).collect();
-            limited.extend(subnets.is_confined.then(|| self.bridge.as_str()));
+            let mut limited: BTreeSet<&str> = host.opened(ip).collect();
+            if subnets.is_confined {
+                limited.insert(self.bridge.as_str());
+            }
             let nics = subnets.own_links(host).map(|(_, nic)| nic);
-            sets.insert(
-                version.name("unlimited"),
-                interfaces(nics.filter(|nic| !limited.contains(nic))),
-            );
-            sets.insert(version.name("limited"), interfaces(limited));
+            let unlimited = nics.filter(|nic| !limited.contains(nic));
+            table.add_set(ip.name("unlimited"), Set::interfaces(unlimited));
+            table.add_set(ip.name("limited"), Set::interfaces(limited));
         }
-        sets
     }
 
     /// Returns the rules that decide which packets may take a subnet route.
     fn prerouting(&self) -> Vec<Rule> {
         let mut rules = Vec::new();
-        for version in IpVersion::ALL {
-            let ranges = || {
-                self.subnets
-                    .ranges
-                    .iter()
-                    .filter(|range| IpVersion::of(range.addr()) == version)
-            };
-            let arrives = [
-                version.only(),
-                ranges()
-                    .flat_map(|range| outside(version.source(), *range))
-                    .collect(),
-                is_ours(Meta::GroupIn),
-                is_original(),
-                BY_ANNOUNCER.is_unset(),
-                jump("arrival"),
-            ];
-            rules.push(rule("connection from a subnet", arrives.concat()));
-            let from_afar = version.source().within(&version.name("remote"));
-            let by_nic = [
-                is_not_ours(Meta::GroupIn),
-                version.only(),
-                from_afar,
-                jump("by-nic"),
-            ];
-            rules.push(rule("from a remote subnet, by a NIC", by_nic.concat()));
-            rules.extend(ranges().map(|range| accept("to a container", to(*range))));
+        for ip in IpVersion::ALL {
+            let ranges = self.subnets.ranges.iter().copied();
+            let ranges = ranges.filter(|range| IpVersion::of(range.addr()) == ip);
+            let mut from_subnet = Rule::new("connection from a subnet").nfproto(ip);
+            for range in ranges.clone() {
+                from_subnet = from_subnet.ip_saddr_not(range);
+            }
+            rules.extend([
+                from_subnet
+                    .iifgroup(GROUP)
+                    .ct_original()
+                    .ct_label_not(BY_ANNOUNCER)
+                    .jump("arrival"),
+                Rule::new("from a remote subnet, by a NIC")
+                    .iifgroup_not(GROUP)
+                    .nfproto(ip)
+                    .ip_saddr_in(ip, &ip.name("remote"))
+                    .jump("by-nic"),
+            ]);
+            for range in ranges {
+                rules.push(Rule::new("to a container").inet_daddr(range).accept());
+            }
         }
-        rules.push(accept("local, broadcast or multicast", is_not_unicast()));
-        rules.push(branch("reply", is_reply(), "replies"));
-        rules.push(branch("from the overlay", is_ours(Meta::GroupIn), "select"));
-        for version in IpVersion::ALL {
-            let client = [
-                version.only(),
-                IIFNAME.within(BRIDGES),
-                version.source().within(&version.name("clients")),
-            ];
-            rules.push(branch(
-                "from a container's other interface",
-                client.concat(),
-                "select",
-            ));
+
+        rules.extend([
+            Rule::new("local, broadcast or multicast")
+                .fib_daddr_not_unicast()
+                .accept(),
+            Rule::new("reply").ct_reply().goto("replies"),
+            Rule::new("from the overlay").iifgroup(GROUP).goto("select"),
+        ]);
+        for ip in IpVersion::ALL {
+            rules.push(
+                Rule::new("from a container's other interface")
+                    .nfproto(ip)
+                    .iifname_in(BRIDGES)
+                    .ip_saddr_in(ip, &ip.name("clients"))
+                    .goto("select"),
+            );
         }
+        rules.extend(self.dispatch_machines());
+        rules
+    }
+
+    /// Returns the last rules of `prerouting`, for packets from the subnets of this host.
+    fn dispatch_machines(&self) -> Vec<Rule> {
+        let mut rules = Vec::new();
         let mut links = Vec::from_iter(self.subnets.own_links(self.host));
-        let bridged =
-            bridged_frames(self.host).filter(|(name, _)| links.iter().any(|(_, nic)| nic == name));
-        rules.extend(bridged.map(|(_, is_bridged)| accept("bridged", is_bridged)));
+        for (name, mac) in &self.host.bridges {
+            if links.iter().any(|(_, nic)| nic == name) {
+                rules.push(Rule::new("bridged").with(is_bridged(name, *mac)).accept());
+            }
+        }
+
+        // The admitted subnets come first, so that they win where a refused one overlaps them.
         let is_admitted = |subnet: &IpNet| self.subnets.own[subnet].is_admitted;
         links.sort_by_key(|(subnet, _)| !is_admitted(subnet));
         for (subnet, nic) in links {
@@ -256,11 +255,12 @@ impl SubnetRules<'_> {
             } else {
                 "refused"
             };
-            rules.push(branch(
-                "from a subnet of this host",
-                [from(subnet), IIFNAME.is(nic)].concat(),
-                chain,
-            ));
+            rules.push(
+                Rule::new("from a subnet of this host")
+                    .inet_saddr(subnet)
+                    .iifname(nic)
+                    .goto(chain),
+            );
         }
         rules
     }
@@ -268,103 +268,132 @@ impl SubnetRules<'_> {
     /// Returns the rules that send a reply the way its connection came.
     fn replies(&self) -> Vec<Rule> {
         let mut rules = vec![
-            branch("through the overlay", BY_ANNOUNCER.is_set(), "back"),
-            branch("by a NIC", BY_NIC.is_set(), "underlay"),
+            Rule::new("through the overlay")
+                .ct_label(BY_ANNOUNCER)
+                .goto("back"),
+            Rule::new("by a NIC").ct_label(BY_NIC).goto("underlay"),
         ];
         // A connection without a label began before the table, or while it was replaced. If it can
         // have come through the overlay, the guard decides.
         for network in self.subnets.ranges.iter().chain(self.subnets.own.keys()) {
-            rules.push(accept("of unknown origin", was_opened_to(*network)));
+            let ip = IpVersion::of(network.addr());
+            rules.push(
+                Rule::new("of unknown origin")
+                    .nfproto(ip)
+                    .eq(Field::ct_original_daddr(ip), *network)
+                    .accept(),
+            );
         }
-        rules.push(branch("outside the overlay", Vec::new(), "underlay"));
+        rules.push(Rule::new("outside the overlay").goto("underlay"));
         rules
     }
 
     /// Returns the rules for a machine's packets. A router behind this host must reach its peers
     /// without the overlay.
     fn machine(&self) -> Vec<Rule> {
-        let between_routers = self.ports.mesh.iter().map(|port| {
-            let to_it = [
-                is_protocol(port.protocol as u8),
-                destination_port().is(port.port),
-            ];
-            branch("between routers", to_it.concat(), "underlay")
-        });
-        between_routers
-            .chain([branch("by the route", Vec::new(), "select")])
-            .collect()
+        let mut rules = Vec::new();
+        for port in &self.ports.mesh {
+            rules.push(
+                Rule::new("between routers")
+                    .l4proto(port.protocol as u8)
+                    .dport(port.port)
+                    .goto("underlay"),
+            );
+        }
+        rules.push(Rule::new("by the route").goto("select"));
+        rules
     }
 
     /// Returns the rules that mark a packet for its announcer.
     fn select(&self, numbers: &BTreeMap<MacAddr, u16>) -> Vec<Rule> {
-        let mut rules = Vec::new();
         let egress = marked(self.vips, self.bridge);
+        // The first rule that matches decides, so the longest prefix must come first.
         let mut targets = Vec::from_iter(self.subnets.targets(self.host));
         targets.sort_by_key(|(prefix, _)| Reverse(prefix.prefix_len()));
+
+        let mut rules = Vec::new();
         for (prefix, target) in targets {
-            let version = IpVersion::of(prefix.addr());
-            let mut add =
-                |why, rest: Vec<Expression>| rules.push(accept(why, [to(prefix), rest].concat()));
+            let ip = IpVersion::of(prefix.addr());
+            let to_prefix = |why| Rule::new(why).inet_daddr(prefix);
             let number = match target.hop {
                 NextHop::Here => HERE,
                 NextHop::Announcer(mac) => numbers.get(&mac).copied().unwrap_or(NOWHERE),
                 NextHop::Nowhere => NOWHERE,
             };
+
+            // All rules but the last are exceptions, which leave the packet's mark as it is.
             if target.is_on_link {
-                add(
-                    "on a link of this host",
-                    IIFNAME.not_within(&version.name("limited")),
-                );
-                add("to a published port", is_dnat());
+                rules.extend([
+                    to_prefix("on a link of this host")
+                        .iifname_not_in(&ip.name("limited"))
+                        .accept(),
+                    to_prefix("to a published port")
+                        .ct_status(status::DNAT)
+                        .accept(),
+                ]);
             }
             if number == HERE {
-                add(
-                    "routed by the host itself",
-                    IIFNAME.within(&version.name("unlimited")),
+                rules.push(
+                    to_prefix("routed by the host itself")
+                        .iifname_in(&ip.name("unlimited"))
+                        .accept(),
                 );
             }
             if number == HERE && self.subnets.is_uniform {
-                add(
-                    "for an egress VIP, or kube-proxy",
-                    Expression::Meta(Meta::Mark).is_not([0; 4]),
+                rules.push(
+                    to_prefix("for an egress VIP, or kube-proxy")
+                        .mark_not(0)
+                        .accept(),
                 );
             }
             for (mark, _) in egress.iter().filter(|(_, (vip, _))| prefix.contains(vip)) {
-                add("as an egress VIP in that subnet", is_mark(*mark));
+                rules.push(
+                    to_prefix("as an egress VIP in that subnet")
+                        .mark(*mark)
+                        .accept(),
+                );
             }
-            add("to a routed subnet", self.mark_for(number));
+            rules.push(
+                to_prefix("to a routed subnet")
+                    .mark_set(self.mark(number))
+                    .accept(),
+            );
         }
         rules
     }
 
     /// Returns the rules for what may enter and leave the overlay here.
     fn forward(&self) -> Vec<Rule> {
-        let mut rules = vec![accept(
-            "within the overlay",
-            [is_ours(Meta::GroupIn), is_ours(Meta::GroupOut)].concat(),
-        )];
-        rules.extend([
-            accept("to or from a published port", is_dnat()),
-            branch("to the overlay", is_ours(Meta::GroupOut), "inbound"),
-            branch(
-                "to a subnet of this host",
-                is_mark(mark(self.bridge, HERE)),
-                "deliver",
-            ),
-        ]);
+        let mut rules = vec![
+            Rule::new("within the overlay")
+                .iifgroup(GROUP)
+                .oifgroup(GROUP)
+                .accept(),
+            Rule::new("to or from a published port")
+                .ct_status(status::DNAT)
+                .accept(),
+            Rule::new("to the overlay").oifgroup(GROUP).goto("inbound"),
+            Rule::new("to a subnet of this host")
+                .mark(self.mark(HERE))
+                .goto("deliver"),
+        ];
         for subnet in self.subnets.own.keys() {
-            let reply = [is_ours(Meta::GroupIn), is_reply(), to(*subnet)];
-            rules.push(branch(
-                "reply to a subnet of this host",
-                reply.concat(),
-                "deliver",
-            ));
+            rules.push(
+                Rule::new("reply to a subnet of this host")
+                    .iifgroup(GROUP)
+                    .ct_reply()
+                    .inet_daddr(*subnet)
+                    .goto("deliver"),
+            );
         }
         if self.subnets.is_confined {
-            rules.push(drop(
-                DropReason::NoExternalAccess,
-                [is_ours(Meta::GroupIn), is_original()].concat(),
-            ));
+            rules.push(
+                Rule::new(DropReason::NoExternalAccess)
+                    .iifgroup(GROUP)
+                    .ct_original()
+                    .counter()
+                    .drop(),
+            );
         }
         rules
     }
@@ -372,158 +401,160 @@ impl SubnetRules<'_> {
     /// Returns the rules that accept a source in a subnet of this host only from the interfaces
     /// that lead there.
     fn inbound(&self) -> Vec<Rule> {
-        let links = self.subnets.own_links(self.host);
-        let mut rules: Vec<_> = links
-            .map(|(subnet, nic)| accept("from its link", [from(subnet), IIFNAME.is(nic)].concat()))
-            .collect();
-        let related = Expression::Masked(state::RELATED.to_ne_bytes().into());
-        rules.push(accept("reply", is_reply()));
-        rules.push(accept(
-            "related",
-            vec![
-                Expression::Ct(CtKey::State),
-                related,
-                Expression::IsNot(vec![0; 4]),
-            ],
-        ));
-        rules.extend(
-            self.subnets
-                .own
-                .keys()
-                .map(|subnet| drop(DropReason::WrongInterface, from(*subnet))),
-        );
+        let mut rules = Vec::new();
+        for (subnet, nic) in self.subnets.own_links(self.host) {
+            rules.push(
+                Rule::new("from its link")
+                    .inet_saddr(subnet)
+                    .iifname(nic)
+                    .accept(),
+            );
+        }
+        rules.push(Rule::new("reply").ct_reply().accept());
+        rules.push(Rule::new("related").ct_state(state::RELATED).accept());
+        for subnet in self.subnets.own.keys() {
+            rules.push(
+                Rule::new(DropReason::WrongInterface)
+                    .inet_saddr(*subnet)
+                    .counter()
+                    .drop(),
+            );
+        }
         rules
     }
 
     /// Returns the rules that keep the packets for a subnet of this host off a default route that
     /// leads elsewhere.
     fn deliver(&self) -> Vec<Rule> {
-        let links = self.subnets.own_links(self.host);
-        let rules = links
-            .map(|(subnet, nic)| accept("to its link", [to(subnet), OIFNAME.is(nic)].concat()));
+        let mut rules = Vec::new();
+        for (subnet, nic) in self.subnets.own_links(self.host) {
+            rules.push(
+                Rule::new("to its link")
+                    .inet_daddr(subnet)
+                    .oifname(nic)
+                    .accept(),
+            );
+        }
+        rules.push(Rule::new(DropReason::WrongInterface).counter().drop());
         rules
-            .chain([drop(DropReason::WrongInterface, Vec::new())])
-            .collect()
     }
 
+    /// Returns the rules that give a connection a source to which its replies can return.
     fn translations(&self) -> Vec<Rule> {
-        let mut rules = Vec::new();
-        for (source, own) in self
-            .subnets
-            .clients
-            .iter()
-            .filter(|(source, own)| source != own)
-        {
-            let version = IpVersion::of(*own);
-            let mut snat = |conditions: &[Vec<Expression>]| {
-                let appear_as = vec![Expression::Value(octets(*own)), Expression::Snat(version)];
-                let parts = [from((*source).into()), conditions.concat(), appear_as];
-                rules.push(rule(
-                    "SNAT to the container's overlay address",
-                    parts.concat(),
-                ));
-            };
-            snat(&[self.is_marked(), is_ours(Meta::GroupOut)]);
-            if !self.subnets.masquerades {
-                let to_a_machine = version.destination().not_within(&version.name("peers"));
-                snat(&[
-                    is_mark(mark(self.bridge, HERE)),
-                    OIFNAME.not_within(BRIDGES),
-                    to_a_machine,
-                ]);
-            }
-        }
+        let mut rules = self.client_translations();
         // After a failover, the packet may belong to a connection that a machine opened through
         // another announcer.
-        rules.push(accept(
-            "in mid-stream",
-            [is_protocol(TCP), TCP_FLAGS.has_bits(SYN, 0)].concat(),
-        ));
-        for version in IpVersion::ALL {
+        rules.push(
+            Rule::new("in mid-stream")
+                .l4proto(TCP)
+                .bits_eq(TCP_FLAGS, SYN, 0)
+                .accept(),
+        );
+        for ip in IpVersion::ALL {
             // A socket may be bound to an address to which the announcer has no route.
-            let to_afar = version.destination().within(&version.name("remote"));
-            let from_host = vec![
-                Expression::SourceType,
-                Expression::this_host(),
-                goto("from-host"),
-            ];
-            let conditions = [is_ours(Meta::GroupOut), version.only(), to_afar, from_host];
-            rules.push(rule(
-                "from this host to a remote subnet",
-                conditions.concat(),
-            ));
-        }
-        let mut masquerade = |why, conditions: &[Vec<Expression>]| {
-            let leaves = [is_ours(Meta::GroupIn), is_not_ours(Meta::GroupOut)].concat();
-            rules.push(rule(
-                why,
-                [leaves, conditions.concat(), vec![Expression::Masquerade]].concat(),
-            ));
-        };
-        let is_for_here = || is_mark(mark(self.bridge, HERE));
-        if self.subnets.masquerades {
-            masquerade("to a subnet of this host", &[is_for_here()]);
-        }
-        for range in &self.subnets.ranges {
-            let version = IpVersion::of(range.addr());
-            let to_any = |set| version.destination().within(&version.name(set));
-            masquerade(
-                "to a host that runs Weft",
-                &[is_for_here(), from(*range), to_any("peers")],
+            rules.push(
+                Rule::new("from this host to a remote subnet")
+                    .oifgroup(GROUP)
+                    .with(is_to_remote(ip))
+                    .fib_saddr_local()
+                    .goto("from-host"),
             );
+        }
+
+        let exits_here = |rule: RuleBuilder| {
+            rule.iifgroup(GROUP)
+                .oifgroup_not(GROUP)
+                .mark(self.mark(HERE))
+        };
+        if self.subnets.masquerades {
+            rules.push(
+                Rule::new("to a subnet of this host")
+                    .with(exits_here)
+                    .masquerade(),
+            );
+        }
+        // A Weft host accepts no container's address from a NIC.
+        for range in &self.subnets.ranges {
+            let ip = IpVersion::of(range.addr());
+            rules.push(
+                Rule::new("to a host that runs Weft")
+                    .with(exits_here)
+                    .inet_saddr(*range)
+                    .ip_daddr_in(ip, &ip.name("peers"))
+                    .masquerade(),
+            );
+        }
+        rules
+    }
+
+    /// Returns the rules that replace a container's address on another bridge with its Weft
+    /// address.
+    fn client_translations(&self) -> Vec<Rule> {
+        let mut rules = Vec::new();
+        for (&source, &own) in &self.subnets.clients {
+            if source == own {
+                continue;
+            }
+            let ip = IpVersion::of(own);
+            let from_client = || {
+                Rule::new("SNAT to the container's overlay address").inet_saddr(IpNet::from(source))
+            };
+            rules.push(
+                from_client()
+                    .mark_prefix(route_marks_of(self.bridge))
+                    .oifgroup(GROUP)
+                    .snat_to(own),
+            );
+            if !self.subnets.masquerades {
+                rules.push(
+                    from_client()
+                        .mark(self.mark(HERE))
+                        .oifname_not_in(BRIDGES)
+                        .ip_daddr_not_in(ip, &ip.name("peers"))
+                        .snat_to(own),
+                );
+            }
         }
         rules
     }
 
     /// Returns the rules that give this host's own connections a source that the overlay routes.
     fn host_translations(&self) -> Vec<Rule> {
-        let routed = self
-            .subnets
-            .ranges
-            .iter()
-            .copied()
-            .chain(self.subnets.admitted());
-        let mut rules =
-            Vec::from_iter(routed.map(|network| accept("routed source", from(network))));
-        rules.push(rule(
-            "to the bridge's address",
-            vec![Expression::Masquerade],
-        ));
+        let mut rules = Vec::new();
+        let ranges = self.subnets.ranges.iter().copied();
+        for network in ranges.chain(self.subnets.admitted()) {
+            rules.push(Rule::new("routed source").inet_saddr(network).accept());
+        }
+        rules.push(Rule::new("to the bridge's address").masquerade());
         rules
     }
 
+    /// Returns the rules that check where routing has sent a packet, and clear its mark.
     fn unmark(&self) -> Vec<Rule> {
-        let is_not_for_here =
-            Expression::Meta(Meta::Mark).is_not(mark(self.bridge, HERE).to_ne_bytes());
+        let marks = route_marks_of(self.bridge);
         let mut rules = vec![
             // A mark lacks its routing rule while the announcer changes, or after another program
             // has removed it.
-            drop(
-                DropReason::NoAnnouncer,
-                [
-                    self.is_marked(),
-                    is_not_for_here,
-                    is_not_ours(Meta::GroupOut),
-                ]
-                .concat(),
-            ),
+            Rule::new(DropReason::NoAnnouncer)
+                .mark_prefix(marks)
+                .mark_not(self.mark(HERE))
+                .oifgroup_not(GROUP)
+                .counter()
+                .drop(),
             // Otherwise the mark would also route the VXLAN packet.
-            rule(
-                "clear the mark after routing",
-                [self.is_marked(), set_mark(0)].concat(),
-            ),
+            Rule::new("clear the mark after routing")
+                .mark_prefix(marks)
+                .mark_set(0)
+                .build(),
         ];
         if !self.subnets.own.is_empty() {
-            let leaves = [
-                is_reply(),
-                is_not_ours(Meta::GroupOut),
-                BY_ANNOUNCER.is_set(),
-                jump("unrouted"),
-            ];
-            rules.push(rule(
-                "reply by a NIC, to a connection through the overlay",
-                leaves.concat(),
-            ));
+            rules.push(
+                Rule::new("reply by a NIC, to a connection through the overlay")
+                    .ct_reply()
+                    .oifgroup_not(GROUP)
+                    .ct_label(BY_ANNOUNCER)
+                    .jump("unrouted"),
+            );
         }
         rules
     }
@@ -538,72 +569,64 @@ impl SubnetRules<'_> {
             .filter(|(_, target)| target.is_on_link)
             .map(|(prefix, _)| prefix);
         let mut rules = Vec::new();
-        rules.extend(
-            own()
-                .chain(on_link)
-                .map(|prefix| accept("to a machine on a NIC", to(prefix))),
-        );
+        for prefix in own().chain(on_link) {
+            rules.push(
+                Rule::new("to a machine on a NIC")
+                    .inet_daddr(prefix)
+                    .accept(),
+            );
+        }
         // A refused subnet may overlap a range.
-        rules.extend(
-            self.subnets
-                .ranges
-                .iter()
-                .map(|range| accept("of a container", has_server_in(*range))),
-        );
-        rules.extend(own().map(|subnet| drop(DropReason::WrongInterface, has_server_in(subnet))));
+        for range in &self.subnets.ranges {
+            rules.push(
+                Rule::new("of a container")
+                    .with(has_server_in(*range))
+                    .accept(),
+            );
+        }
+        for subnet in own() {
+            rules.push(
+                Rule::new(DropReason::WrongInterface)
+                    .with(has_server_in(subnet))
+                    .counter()
+                    .drop(),
+            );
+        }
         rules
     }
 
-    fn mark_for(&self, number: u16) -> Vec<Expression> {
-        set_mark(mark(self.bridge, number))
-    }
-
-    fn is_marked(&self) -> Vec<Expression> {
-        has_mark(route_marks_of(self.bridge))
+    fn mark(&self, number: u16) -> u32 {
+        mark(self.bridge, number)
     }
 }
 
 /// Returns the rules for packets that come from a remote subnet by the underlay.
 fn by_nic() -> Vec<Rule> {
-    // An ICMP error must not label the connection that it is about.
-    let opens = [
-        is_state(state::NEW | state::ESTABLISHED),
-        is_original(),
-        BY_NIC.set(),
-    ];
-    let mut rules = vec![rule("its replies take the underlay", opens.concat())];
-    rules.extend(to_remote("in transit", &[Expression::Return]));
-    rules.push(rule(
-        "for a strict rp_filter",
-        [is_mark(0), set_mark(MARK_UNDERLAY)].concat(),
-    ));
-    rules
+    let in_transit = |ip| Rule::new("in transit").with(is_to_remote(ip)).return_();
+    vec![
+        // An ICMP error must not label the connection that it is about.
+        Rule::new("its replies take the underlay")
+            .ct_state(state::NEW | state::ESTABLISHED)
+            .ct_original()
+            .ct_label_set(BY_NIC)
+            .build(),
+        in_transit(IpVersion::V4),
+        in_transit(IpVersion::V6),
+        Rule::new("for a strict rp_filter")
+            .mark(0)
+            .mark_set(MARK_UNDERLAY)
+            .build(),
+    ]
 }
 
-/// Returns, for each bridge of another program, a match for the frames that `br_netfilter` shows as
-/// if they were routed.
-pub(super) fn bridged_frames(host: &HostRouting) -> impl Iterator<Item = (&str, Vec<Expression>)> {
-    host.bridges.iter().map(|(name, mac)| {
-        (
-            name.as_str(),
-            [
-                IIFNAME.is(name.as_str()),
-                is_ethernet(),
-                ETHER_DADDR.is_not(mac.octets()),
-            ]
-            .concat(),
-        )
-    })
-}
-
-pub(super) fn interfaces<'a>(names: impl IntoIterator<Item = &'a str>) -> Set {
-    Set::new(
-        Key::Interface,
-        names
-            .into_iter()
-            .map(|name| Element::Interface(name.to_owned()))
-            .collect(),
-    )
+/// Matches the frames that only cross another program's bridge, which has this MAC address.
+/// `br_netfilter` shows them as if they were routed.
+pub(super) fn is_bridged(bridge: &str, mac: MacAddr) -> impl Fn(RuleBuilder) -> RuleBuilder {
+    move |rule| {
+        rule.iifname(bridge)
+            .iiftype_ether()
+            .ne(ETHER_DADDR, mac.octets())
+    }
 }
 
 /// Returns the first and last address of each run of networks. These are sorted, and have one IP
@@ -627,51 +650,15 @@ fn intervals(networks: impl Iterator<Item = IpNet>) -> Vec<(IpAddr, IpAddr)> {
     runs
 }
 
-fn to_remote(why: &str, rest: &[Expression]) -> Vec<Rule> {
-    let rules = IpVersion::ALL.map(|version| {
-        rule(
-            why,
-            [
-                &version.only(),
-                &version.destination().within(&version.name("remote")),
-                rest,
-            ]
-            .concat(),
-        )
-    });
-    rules.into()
-}
-
-fn branch(why: &str, conditions: Vec<Expression>, chain: &str) -> Rule {
-    rule(why, [conditions, vec![goto(chain)]].concat())
-}
-
-fn jump(chain: &str) -> Vec<Expression> {
-    vec![Expression::Jump(chain.to_owned())]
-}
-
-/// Matches the packets of a connection whose destination, before DNAT, is in `network`.
-fn was_opened_to(network: IpNet) -> Vec<Expression> {
-    let destination = Expression::CtOriginalDestination {
-        ipv6: network.addr().is_ipv6(),
-    };
-    [
-        IpVersion::of(network.addr()).only(),
-        inside(destination, network),
-    ]
-    .concat()
+/// Matches the packets for a subnet behind another host.
+fn is_to_remote(ip: IpVersion) -> impl Fn(RuleBuilder) -> RuleBuilder {
+    move |rule| rule.nfproto(ip).ip_daddr_in(ip, &ip.name("remote"))
 }
 
 /// Matches the packets of a connection whose server, after DNAT, is in `network`, and the ICMP
 /// errors about them.
-fn has_server_in(network: IpNet) -> Vec<Expression> {
-    let server = Expression::CtSource {
-        reply: true,
-        ipv6: network.addr().is_ipv6(),
-    };
-    [
-        IpVersion::of(network.addr()).only(),
-        inside(server, network),
-    ]
-    .concat()
+fn has_server_in(network: IpNet) -> impl Fn(RuleBuilder) -> RuleBuilder {
+    let ip = IpVersion::of(network.addr());
+    let server = Field::ct_saddr(CtDirection::Reply, ip);
+    move |rule| rule.nfproto(ip).eq(server, network)
 }

@@ -32,30 +32,17 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use weft_nftables::builder::{
-    IpVersion, accept, is, is_dnat, is_ethernet, is_message, octets, outside, rule, suppress,
-    within,
-};
-use weft_nftables::field::{ETHER_SADDR, IIFNAME, OIFNAME};
-use weft_nftables::protocol::{ICMP, ICMPV6};
 use weft_nftables::{
-    CtKey, Element, Expression, Family, Key, Meta, Rule, Set, Table, TableChange, TableId,
+    Element, Family, IpVersion, Rule, RuleBuilder, Set, Table, TableChange, TableId, octets, status,
 };
 
 use super::ingress::name_for;
 use super::{DesiredVips, Egress};
-use crate::MacAddr;
-use crate::names::{BridgeName, stable_hash, table_name};
-use crate::nat::rules::{is_not_ours, is_ours};
-use crate::pipeline::{self, has_mark, marks_of, set_mark};
+use crate::names::{BridgeName, GROUP, stable_hash, table_name};
+use crate::pipeline::{self, MarkExt as _, marks_of};
 
 const WHAT: &str = "VIP egress";
 const BRIDGES: &str = "bridges";
-/// `RTN_UNICAST` and `RTN_UNREACHABLE`.
-const UNICAST: u32 = 1;
-const UNREACHABLE: u32 = 7;
-/// The IP protocols and ICMP types of redirects (RFC 792, RFC 4861).
-const REDIRECTS: [(u8, u8); 2] = [(ICMP, 5), (ICMPV6, 137)];
 /// The bits of a packet mark that identify the egress VIP. They exclude 0x4000 and 0x8000, which
 /// kube-proxy uses.
 const NUMBER: u32 = 0x3fff;
@@ -105,138 +92,90 @@ fn table(vips: &DesiredVips, bridge: &BridgeName) -> Table {
     let mut prerouting = not_outward();
     let mut postrouting = Vec::new();
     for (mark, (address, egress)) in marked(vips, bridge) {
-        let (version, set) = (IpVersion::of(address), name_for("as", address));
-        let outward = [
-            vec![version.source(), within(&set)],
-            outside(version.destination(), egress.range),
-        ];
-        prerouting.push(rule(
-            "to an external network",
-            [version.only(), outward.concat(), set_mark(mark)].concat(),
-        ));
-        postrouting.extend(translations(mark, address, egress));
-        let key = if version == IpVersion::V4 {
-            Key::Ipv4
-        } else {
-            Key::Ipv6
-        };
-        table.sets.insert(
-            set,
-            Set::new(
-                key,
-                egress
-                    .clients
-                    .keys()
-                    .copied()
-                    .map(Element::Address)
-                    .collect(),
-            ),
+        let ip = IpVersion::of(address);
+        let set = name_for("as", address);
+        prerouting.push(
+            Rule::new("to an external network")
+                .nfproto(ip)
+                .ip_saddr_in(ip, &set)
+                .ip_daddr_not(egress.range)
+                .mark_set(mark)
+                .build(),
         );
+        postrouting.extend(translations(mark, address, egress));
+        let clients = egress.clients.keys().copied().map(Element::Address);
+        table.add_set(set, Set::new(ip.key(), clients.collect()));
     }
-    let unmark = rule(
-        "clear the mark after routing",
-        [has_mark(marks_of(bridge)), set_mark(0)].concat(),
+    let unmark = Rule::new("clear the mark after routing")
+        .mark_prefix(marks_of(bridge))
+        .mark_set(0)
+        .build();
+
+    table.add_chain("prerouting", pipeline::EGRESS_MARK.with(prerouting));
+    table.add_chain(
+        "output",
+        pipeline::EGRESS_REDIRECTS.with(suppress_redirects()),
     );
-    let chains = [
-        ("prerouting", pipeline::EGRESS_MARK.with(prerouting)),
-        (
-            "output",
-            pipeline::EGRESS_REDIRECTS.with(suppress_redirects()),
-        ),
-        ("postrouting", pipeline::EGRESS_SNAT.with(postrouting)),
-        ("unmark", pipeline::EGRESS_UNMARK.with(vec![unmark])),
-    ];
-    table
-        .chains
-        .extend(chains.map(|(name, chain)| (name.to_owned(), chain)));
-    let bridges = vips.other_bridges.iter().cloned().map(Element::Interface);
-    table.sets.insert(
-        BRIDGES.to_owned(),
-        Set::new(Key::Interface, bridges.collect()),
-    );
+    table.add_chain("postrouting", pipeline::EGRESS_SNAT.with(postrouting));
+    table.add_chain("unmark", pipeline::EGRESS_UNMARK.with(vec![unmark]));
+    table.add_set(BRIDGES, Set::interfaces(&vips.other_bridges));
     table
 }
 
 /// Returns the rules that drop the ICMP redirects of this host to containers.
 pub(crate) fn suppress_redirects() -> Vec<Rule> {
-    let rules = REDIRECTS.map(|(protocol, kind)| {
-        suppress(
-            "ICMP redirect",
-            [is_message(protocol, kind), is_ours(Meta::GroupOut)].concat(),
-        )
-    });
-    rules.into()
+    IpVersion::ALL
+        .map(|ip| icmp_redirect(ip).oifgroup(GROUP).drop())
+        .into()
 }
 
-/// Matches local, broadcast and multicast destinations. An IPv6 unicast address has the type
-/// "unreachable" if the main table has no route to it.
-pub(crate) fn is_not_unicast() -> Vec<Expression> {
-    let is_not = |kind: u32| Expression::IsNot(kind.to_ne_bytes().into());
-    vec![
-        Expression::DestinationType,
-        is_not(UNICAST),
-        is_not(UNREACHABLE),
-    ]
+/// Starts a rule that matches ICMP redirects (RFC 792, RFC 4861).
+pub(crate) fn icmp_redirect(ip: IpVersion) -> RuleBuilder {
+    let rule = Rule::new("ICMP redirect");
+    match ip {
+        IpVersion::V4 => rule.icmp_type(5),
+        IpVersion::V6 => rule.icmpv6_type(137),
+    }
 }
 
-/// Returns the rules that exempt replies, DNATed connections and local, broadcast or multicast
-/// packets from VIP egress. So are packets from the LAN, where any machine can send with a
-/// container's address.
+/// Returns the rules that exempt packets from VIP egress.
 fn not_outward() -> Vec<Rule> {
-    let by_a_nic = IIFNAME.not_within(BRIDGES);
     vec![
-        accept(
-            "not from a container",
-            [is_not_ours(Meta::GroupIn), by_a_nic].concat(),
-        ),
-        accept("reply", vec![Expression::Ct(CtKey::Direction), is(&[1])]),
-        accept("to a service or a published port", is_dnat()),
-        accept("local, broadcast or multicast", is_not_unicast()),
+        // Any machine in the LAN can send with a container's address.
+        Rule::new("not from a container")
+            .iifgroup_not(GROUP)
+            .iifname_not_in(BRIDGES)
+            .accept(),
+        Rule::new("reply").ct_reply().accept(),
+        Rule::new("to a service or a published port")
+            .ct_status(status::DNAT)
+            .accept(),
+        Rule::new("local, broadcast or multicast")
+            .fib_daddr_not_unicast()
+            .accept(),
     ]
 }
 
 fn translations(mark: u32, address: IpAddr, egress: &Egress) -> Vec<Rule> {
-    let version = IpVersion::of(address);
-    let marked = [
-        vec![Expression::Meta(Meta::Mark), is(&mark.to_ne_bytes())],
-        version.only(),
-    ]
-    .concat();
-    let appear_as = |address: IpAddr| {
-        vec![
-            Expression::Value(octets(address)),
-            Expression::Snat(version),
-        ]
-    };
-    let by_a_nic = OIFNAME.not_within(BRIDGES);
-    let mut rules = vec![rule(
-        "SNAT to the VIP",
-        [
-            marked.clone(),
-            is_not_ours(Meta::GroupOut),
-            by_a_nic,
-            appear_as(address),
-        ]
-        .concat(),
-    )];
+    let ip = IpVersion::of(address);
+    let mut rules = vec![
+        Rule::new("SNAT to the VIP")
+            .mark(mark)
+            .nfproto(ip)
+            .oifgroup_not(GROUP)
+            .oifname_not_in(BRIDGES)
+            .snat_to(address),
+    ];
+    // The owner could not reply to an address on another bridge of this host.
     for (source, own) in egress.clients.iter().filter(|(source, own)| source != own) {
-        let from_it = vec![version.source(), is(&octets(*source))];
-        rules.push(rule(
-            "SNAT to the container's overlay address",
-            [
-                marked.clone(),
-                is_ours(Meta::GroupOut),
-                from_it,
-                appear_as(*own),
-            ]
-            .concat(),
-        ));
+        rules.push(
+            Rule::new("SNAT to the container's overlay address")
+                .mark(mark)
+                .nfproto(ip)
+                .oifgroup(GROUP)
+                .ip_saddr(*source)
+                .snat_to(*own),
+        );
     }
     rules
-}
-
-/// Matches a packet that another host has routed here through the overlay.
-pub(super) fn is_routed_here() -> Vec<Expression> {
-    let from_a_bridge = ETHER_SADDR.starts_with(&MacAddr::from_peer(0).octets()[..1]);
-    [is_ours(Meta::GroupIn), is_ethernet(), from_a_bridge].concat()
 }

@@ -35,20 +35,18 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use weft_nftables::builder::{IpVersion, accept, goto, is, is_protocol, octets, rule, within};
-use weft_nftables::field::{META_L4PROTO, TH_DPORT};
+use weft_nftables::field::ETHER_SADDR;
 use weft_nftables::protocol::{ICMP, ICMPV6};
 use weft_nftables::{
-    Chain, CtKey, Element, Expression, Family, Key, Meta, Rule, Set, Table, TableChange, TableId,
+    Chain, Family, IpVersion, Rule, RuleBuilder, Set, Table, TableChange, TableId,
 };
 use weft_problem::DropReason;
 
-use super::egress::is_routed_here;
 use super::{Backend, DesiredVips};
-use crate::drops::drop;
-use crate::names::{BridgeName, table_name};
+use crate::MacAddr;
+use crate::names::{BridgeName, GROUP, table_name};
 use crate::nat::Protocol;
-use crate::nat::rules::{is_ours, masquerade_hairpin};
+use crate::nat::rules::masquerade_hairpin;
 use crate::pipeline::{self, BaseChain, HAIRPIN};
 
 const WHAT: &str = "VIP ingress";
@@ -107,67 +105,46 @@ impl IngressTable {
 }
 
 fn persistent(vips: &DesiredVips) -> Table {
-    let mut table = translations(vips, [pipeline::VIPS_IN, pipeline::VIPS_OUT], |backend| {
-        !backend.needs_router
-    });
-    let mut input = Vec::new();
-    for (version, set, key, icmp) in [
-        (IpVersion::V4, "closed4", Key::Ipv4, ICMP),
-        (IpVersion::V6, "closed6", Key::Ipv6, ICMPV6),
-    ] {
-        let addresses = vips
-            .closed
-            .iter()
-            .filter(|address| IpVersion::of(**address) == version);
-        table.sets.insert(
-            set.to_owned(),
-            Set::new(key, addresses.copied().map(Element::Address).collect()),
-        );
-        let closed = vec![
-            version.destination(),
-            within(set),
-            META_L4PROTO,
-            Expression::IsNot(vec![icmp]),
-            Expression::DestinationType,
-            Expression::this_host(),
-            goto("closed"),
-        ];
-        input.push(rule("to a VIP", [version.only(), closed].concat()));
-    }
-    // Accept replies: when this host connects to a VIP that it owns, the replies are addressed to
-    // the VIP as well.
-    let mut closed = vec![accept(
-        "reply",
-        vec![Expression::Ct(CtKey::Direction), is(&[1])],
-    )];
-    closed.extend(
-        vips.open
-            .iter()
-            .map(|(port, protocol)| accept("a service", is_for(*port, *protocol))),
-    );
-    closed.push(drop(DropReason::PortNotPublished, Vec::new()));
-    table.chains.insert(
-        "closed".to_owned(),
-        Chain {
-            base: None,
-            rules: closed,
-        },
-    );
-    for chain in ["prerouting", "output"] {
-        table
-            .chains
-            .entry(chain.to_owned())
-            .or_default()
-            .rules
-            .extend(input.clone());
-    }
-    table
-        .chains
-        .insert("input".to_owned(), pipeline::CLOSED_VIPS.with(input));
-    table.chains.insert(
-        "postrouting".to_owned(),
+    let hooks = [pipeline::VIPS_IN, pipeline::VIPS_OUT];
+    let mut table = translations(vips, hooks, |backend| !backend.needs_router);
+    table.add_chain(
+        "postrouting",
         pipeline::VIP_HAIRPIN.with(vec![masquerade_hairpin()]),
     );
+
+    let mut to_closed = Vec::new();
+    for (ip, set, icmp) in [
+        (IpVersion::V4, "closed4", ICMP),
+        (IpVersion::V6, "closed6", ICMPV6),
+    ] {
+        table.add_set(set, Set::addresses(ip, &vips.closed));
+        to_closed.push(
+            Rule::new("to a VIP")
+                .nfproto(ip)
+                .ip_daddr_in(ip, set)
+                .l4proto_not(icmp)
+                .fib_daddr_local()
+                .goto("closed"),
+        );
+    }
+    for name in ["prerouting", "output"] {
+        let chain = table.chains.entry(name.to_owned()).or_default();
+        chain.rules.extend_from_slice(&to_closed);
+    }
+    table.add_chain("input", pipeline::CLOSED_VIPS.with(to_closed));
+
+    // Accept replies: when this host connects to a VIP that it owns, the replies are addressed to
+    // the VIP as well.
+    let mut closed = vec![Rule::new("reply").ct_reply().accept()];
+    for &(address, protocol) in &vips.open {
+        closed.push(
+            Rule::new("a service")
+                .with(is_for(address, protocol))
+                .accept(),
+        );
+    }
+    closed.push(Rule::new(DropReason::PortNotPublished).counter().drop());
+    table.add_chain("closed", Chain::regular(closed));
     table
 }
 
@@ -177,56 +154,40 @@ fn translations(
     [inward, outward]: [BaseChain; 2],
     chosen: fn(&Backend) -> bool,
 ) -> Table {
-    let (mut table, mut prerouting, mut output) = (Table::default(), Vec::new(), Vec::new());
-    for ((address, protocol), backends) in &vips.ingress {
-        let (name, to_it) = (chain_name(*address, *protocol), is_for(*address, *protocol));
-        let routed = [
-            to_it.clone(),
-            is_routed_here(),
-            vec![goto(&format!("{name}-routed"))],
-        ];
-        prerouting.push(rule("from another host", routed.concat()));
-        table.chains.insert(
-            format!("{name}-routed"),
-            routed_chain(&name, *protocol, backends),
-        );
-        prerouting.push(rule(
-            "from a container",
-            [to_it.clone(), is_ours(Meta::GroupIn), HAIRPIN.set()].concat(),
-        ));
-        prerouting.push(rule(
-            "from anywhere",
-            [to_it.clone(), vec![goto(&name)]].concat(),
-        ));
-        output.push(rule(
-            "from this host",
-            [to_it, HAIRPIN.set(), vec![goto(&name)]].concat(),
-        ));
+    let mut table = Table::default();
+    let mut prerouting = Vec::new();
+    let mut output = Vec::new();
+    for (&(address, protocol), backends) in &vips.ingress {
+        let chain = chain_name(address, protocol);
+        let routed = format!("{chain}-routed");
+        let to_port = |why| Rule::new(why).with(is_for(address, protocol));
+        prerouting.extend([
+            to_port("from another host")
+                .with(is_routed_here)
+                .goto(&routed),
+            to_port("from a container")
+                .iifgroup(GROUP)
+                .ct_label_set(HAIRPIN)
+                .build(),
+            to_port("from anywhere").goto(&chain),
+        ]);
+        output.push(to_port("from this host").ct_label_set(HAIRPIN).goto(&chain));
+
+        table.add_chain(routed, routed_chain(&chain, protocol, backends));
         let backends: Vec<Backend> = backends.iter().copied().filter(chosen).collect();
-        table.chains.insert(
-            name,
-            Chain {
-                base: None,
-                rules: round_robin(*protocol, &backends),
-            },
-        );
+        table.add_chain(chain, Chain::regular(round_robin(protocol, &backends)));
     }
-    table
-        .chains
-        .insert("prerouting".to_owned(), inward.with(prerouting));
-    table
-        .chains
-        .insert("output".to_owned(), outward.with(output));
+    table.add_chain("prerouting", inward.with(prerouting));
+    table.add_chain("output", outward.with(output));
     table
 }
 
 /// Builds the chain for the connections that another host has routed here. The chain `all` has
 /// every backend.
 fn routed_chain(all: &str, protocol: Protocol, backends: &[Backend]) -> Chain {
-    let is_elsewhere = Expression::DestinationType.is_not(u32::from(libc::RTN_LOCAL).to_ne_bytes());
     let mut rules = vec![
-        accept("to the owner", is_elsewhere),
-        rule("masquerade", HAIRPIN.set()),
+        Rule::new("to the owner").fib_daddr_not_local().accept(),
+        Rule::new("masquerade").ct_label_set(HAIRPIN).build(),
     ];
     let local: Vec<Backend> = backends
         .iter()
@@ -234,11 +195,11 @@ fn routed_chain(all: &str, protocol: Protocol, backends: &[Backend]) -> Chain {
         .filter(|backend| backend.is_local)
         .collect();
     if local.is_empty() {
-        rules.push(rule("to another host", vec![goto(all)]));
+        rules.push(Rule::new("to another host").goto(all));
     } else {
         rules.extend(round_robin(protocol, &local));
     }
-    Chain { base: None, rules }
+    Chain::regular(rules)
 }
 
 /// Returns the round-robin DNAT rules. With three backends, the first gets every third connection,
@@ -246,42 +207,40 @@ fn routed_chain(all: &str, protocol: Protocol, backends: &[Backend]) -> Chain {
 /// is dropped, so the client retries.
 fn round_robin(protocol: Protocol, backends: &[Backend]) -> Vec<Rule> {
     let mut rules = Vec::new();
+    // The rules are built from last to first. `left` counts this backend and those of later rules.
     for (left, backend) in (1..).zip(backends) {
         // `nft` loads a translation of the port only after a match of the protocol.
-        let mut parts = [
-            IpVersion::of(backend.address.ip()).only(),
-            is_protocol(protocol as u8),
-        ]
-        .concat();
+        let mut rule = Rule::new("to a container")
+            .nfproto(IpVersion::of(backend.address.ip()))
+            .l4proto(protocol as u8);
         if left > 1 {
-            parts.extend([Expression::RoundRobin(left), is(&[0; 4])]);
+            rule = rule.one_in(left);
         }
         if !backend.sees_client {
-            parts.extend(HAIRPIN.set());
+            rule = rule.ct_label_set(HAIRPIN);
         }
-        parts.push(Expression::Value(octets(backend.address.ip())));
-        parts.extend([
-            Expression::Port(backend.address.port()),
-            Expression::DnatToPort(IpVersion::of(backend.address.ip())),
-        ]);
-        rules.push(rule("to a container", parts));
+        rules.push(rule.dnat_to_port(backend.address));
     }
     rules.reverse();
-    rules.push(drop(DropReason::NoBackend, Vec::new()));
+    rules.push(Rule::new(DropReason::NoBackend).counter().drop());
     rules
 }
 
-fn is_for(address: SocketAddr, protocol: Protocol) -> Vec<Expression> {
-    let version = IpVersion::of(address.ip());
-    let to_address = vec![version.destination(), is(&octets(address.ip()))];
-    let to_port = TH_DPORT.is(address.port());
-    [
-        version.only(),
-        to_address,
-        is_protocol(protocol as u8),
-        to_port,
-    ]
-    .concat()
+fn is_for(address: SocketAddr, protocol: Protocol) -> impl Fn(RuleBuilder) -> RuleBuilder {
+    move |rule| {
+        rule.inet_daddr(address.ip())
+            .l4proto(protocol as u8)
+            .dport(address.port())
+    }
+}
+
+/// Matches a packet that another host has routed here through the overlay. Its source MAC address
+/// is that of a bridge, and all of those have the same first octet.
+fn is_routed_here(rule: RuleBuilder) -> RuleBuilder {
+    let [first_octet, ..] = MacAddr::from_peer(0).octets();
+    rule.iifgroup(GROUP)
+        .iiftype_ether()
+        .starts_with(ETHER_SADDR, [first_octet])
 }
 
 fn chain_name(address: SocketAddr, protocol: Protocol) -> String {

@@ -19,19 +19,17 @@ use std::path::{Path, PathBuf};
 use std::thread;
 
 use anyhow::{Context as _, Result, anyhow};
-use ipnet::Ipv4Net;
+use ipnet::{IpNet, Ipv4Net};
 use nix::ifaddrs::getifaddrs;
 use nix::sched::{CloneFlags, setns};
 use weft_api::DNS_ADDRESS;
-use weft_nftables::builder::{Hook, IpVersion, drop, inside, is, is_protocol, rule};
-use weft_nftables::field::{IIFNAME, IP_DADDR, TH_DPORT};
 use weft_nftables::protocol::{TCP, UDP};
-use weft_nftables::{Connection, CtKey, Expression, Family, Table, TableId};
+use weft_nftables::{Connection, Family, Hook, Rule, Table, TableId};
 
 const WHAT: &str = "redirection of DNS queries";
 /// The address of Docker's resolver in every container.
 const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
-const LOOPBACK: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8);
+const LOOPBACK: IpNet = IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8));
 const DNS_PORT: u16 = 53;
 /// Just before the priorities of iptables for raw packets, DNAT and SNAT.
 const RAW: i32 = -301;
@@ -183,54 +181,38 @@ fn within<T: Send>(namespace: &File, work: impl FnOnce() -> Result<T> + Send) ->
 }
 
 fn table() -> Table {
-    let to = |address: Ipv4Addr| IP_DADDR.is(address);
-    let redirect = |protocol| {
-        let port = TH_DPORT.is(DNS_PORT);
-        let dnat = vec![
-            Expression::Value(DNS_ADDRESS.octets().into()),
-            Expression::Dnat {
-                version: IpVersion::V4,
-                with_port: false,
-            },
-        ];
-        rule(
-            "query",
-            [to(RESOLVER), is_protocol(protocol), port, dnat].concat(),
-        )
-    };
-    let masquerade = rule(
-        "query",
-        [to(DNS_ADDRESS), vec![Expression::Masquerade]].concat(),
-    );
-    let from_outside = IIFNAME.is_not("lo");
-    let to_loopback = inside(IP_DADDR, LOOPBACK.into());
-    // A redirected query may have had the resolver's address as its source.
-    let reply = [
-        vec![Expression::Ct(CtKey::Direction), is(&[1])],
-        from_outside.clone(),
-        vec![Expression::Accept],
-    ];
+    let output = [UDP, TCP].map(|protocol| {
+        Rule::new("query")
+            .ip_daddr(RESOLVER)
+            .l4proto(protocol)
+            .dport(DNS_PORT)
+            .dnat_to(DNS_ADDRESS.into())
+    });
+    let masquerade = Rule::new("query").ip_daddr(DNS_ADDRESS).masquerade();
     let input = vec![
-        rule("reply of the router", reply.concat()),
-        drop("Docker's resolver", to(RESOLVER)),
+        // A redirected query may have had the resolver's address as its source.
+        Rule::new("reply of the router")
+            .ct_reply()
+            .iifname_not("lo")
+            .accept(),
+        Rule::new("Docker's resolver")
+            .ip_daddr(RESOLVER)
+            .counter()
+            .drop(),
     ];
-    let chains = [
-        (
-            "output",
-            Hook::Output.nat(DNAT, [UDP, TCP].map(redirect).into()),
-        ),
-        ("postrouting", Hook::Postrouting.nat(SNAT, vec![masquerade])),
-        ("input", Hook::Input.filter(0, input)),
-        (
-            "prerouting",
-            Hook::Prerouting.filter(
-                RAW,
-                vec![drop("loopback", [from_outside, to_loopback].concat())],
-            ),
-        ),
-    ];
-    Table {
-        chains: chains.map(|(name, chain)| (name.to_owned(), chain)).into(),
-        ..Table::default()
-    }
+    let to_loopback = Rule::new("loopback")
+        .iifname_not("lo")
+        .ip_daddr(LOOPBACK)
+        .counter()
+        .drop();
+
+    let mut table = Table::default();
+    table.add_chain("output", Hook::Output.nat(DNAT, output.into()));
+    table.add_chain("postrouting", Hook::Postrouting.nat(SNAT, vec![masquerade]));
+    table.add_chain("input", Hook::Input.filter(0, input));
+    table.add_chain(
+        "prerouting",
+        Hook::Prerouting.filter(RAW, vec![to_loopback]),
+    );
+    table
 }

@@ -79,19 +79,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use weft_nftables::builder::{accept, goto, is_message, is_protocol, rule, within};
 use weft_nftables::ether_type::{ARP, IPV4, IPV6};
 use weft_nftables::field::{
-    ARP_FORMAT, ARP_SADDR_ETHER, ARP_SADDR_IP, ETHER_DADDR, ETHER_SADDR, ETHER_TYPE, IIFNAME,
-    IP_SADDR, IP6_DADDR, IP6_LENGTH, IP6_SADDR, META_PROTOCOL, NDP_MAC, NDP_TARGET, TH_DPORT,
-    TH_SPORT, concat,
+    ARP_FORMAT, ARP_SADDR_ETHER, ARP_SADDR_IP, ETHER_DADDR, ETHER_SADDR, IIFNAME, IP_SADDR,
+    IP6_DADDR, IP6_LENGTH, IP6_SADDR, NDP_MAC, NDP_TARGET,
 };
-use weft_nftables::protocol::{ICMPV6, IGMP, UDP};
-use weft_nftables::{Chain, Element, Expression, Key, Rule, Set};
+use weft_nftables::protocol::{ICMPV6, UDP};
+use weft_nftables::{Chain, Element, Key, Rule, RuleBuilder, Set};
 use weft_problem::DropReason;
 
 use crate::MacAddr;
-use crate::drops::Blame;
+use crate::drops::{Blame, DropExt as _};
 use crate::multicast::{IGMP_QUERY, MLD_QUERY};
 
 /// The ICMPv6 types of neighbour solicitations and advertisements, followed by the two valid
@@ -137,11 +135,11 @@ pub struct SpoofCheck {
 /// match IPv4 with a verified source address that is sent to a container or a bridge. The first
 /// octet of the destination is enough to exclude multicast and VXLAN devices.
 pub(super) fn shortcuts() -> [Rule; 2] {
-    let shortcut = |why, first| {
-        rule(
-            why,
-            [ETHER_DADDR.starts_with(&[first]), from_own_address()].concat(),
-        )
+    let shortcut = |why, first_octet| {
+        Rule::new(why)
+            .starts_with(ETHER_DADDR, [first_octet])
+            .with(from_own_address)
+            .goto("verify_ip")
     };
     [
         shortcut("own address, to a container", MacAddr::CONTAINER_PREFIX[0]),
@@ -155,18 +153,18 @@ pub(super) fn shortcuts() -> [Rule; 2] {
 /// Returns the rules that send frames from checked ports to the anti-spoofing chains.
 pub(super) fn ingress_rules() -> [Rule; 2] {
     [
-        rule("own address", from_own_address()),
-        rule("port with a spoof check", verify()),
+        Rule::new("own address")
+            .with(from_own_address)
+            .goto("verify_ip"),
+        Rule::new("port with a spoof check")
+            .iifname_in(PORTS)
+            .goto("verify"),
     ]
 }
 
-fn from_own_address() -> Vec<Expression> {
-    let is_own = concat([IIFNAME, ETHER_SADDR, IP_SADDR], within(ADDRESSES4));
-    [ETHER_TYPE.is(IPV4), is_own, vec![goto("verify_ip")]].concat()
-}
-
-fn verify() -> Vec<Expression> {
-    vec![IIFNAME, within(PORTS), goto("verify")]
+fn from_own_address(rule: RuleBuilder) -> RuleBuilder {
+    rule.ether_type(IPV4)
+        .in_set([IIFNAME, ETHER_SADDR, IP_SADDR], ADDRESSES4)
 }
 
 /// Returns the anti-spoofing chains.
@@ -182,7 +180,7 @@ pub(super) fn chains() -> BTreeMap<String, Chain> {
     ];
     chains
         .into_iter()
-        .map(|(name, rules)| (name.to_owned(), Chain { base: None, rules }))
+        .map(|(name, rules)| (name.to_owned(), Chain::regular(rules)))
         .collect()
 }
 
@@ -190,13 +188,8 @@ pub(super) fn chains() -> BTreeMap<String, Chain> {
 /// published port.
 pub(super) fn chains_without_dhcp_filter() -> BTreeMap<String, Chain> {
     let mut chains = chains();
-    chains.insert(
-        "verify_ip".to_owned(),
-        Chain {
-            base: None,
-            rules: vec![accept("own address", Vec::new())],
-        },
-    );
+    let accept_all = Rule::new("own address").accept();
+    chains.insert("verify_ip".to_owned(), Chain::regular([accept_all]));
     chains
 }
 
@@ -259,131 +252,131 @@ pub(super) fn sets(spoof_checks: &BTreeMap<String, SpoofCheck>) -> BTreeMap<Stri
 }
 
 fn port() -> Vec<Rule> {
-    let carries = |ethertype, chain| {
-        rule(
-            "dispatch by EtherType",
-            [ETHER_TYPE.is(ethertype), vec![goto(chain)]].concat(),
-        )
-    };
     vec![
-        Blame::InputPort.drop(
-            DropReason::SpoofedMac,
-            concat([IIFNAME, ETHER_SADDR], Expression::NotIn(MACS.to_owned())),
-        ),
-        carries(ARP, "verify_arp"),
-        carries(IPV6, "verify_ip6"),
-        Blame::InputPort.drop(DropReason::SpoofedIpv4, ETHER_TYPE.is(IPV4)),
-        Blame::InputPort.drop(DropReason::NotIp, Vec::new()),
+        Rule::new(DropReason::SpoofedMac)
+            .not_in_set([IIFNAME, ETHER_SADDR], MACS)
+            .drop_counted(Blame::InputPort),
+        Rule::new("dispatch by EtherType")
+            .ether_type(ARP)
+            .goto("verify_arp"),
+        Rule::new("dispatch by EtherType")
+            .ether_type(IPV6)
+            .goto("verify_ip6"),
+        // IPv4 from the port's own address never gets here: see `ingress_rules`.
+        Rule::new(DropReason::SpoofedIpv4)
+            .ether_type(IPV4)
+            .drop_counted(Blame::InputPort),
+        Rule::new(DropReason::NotIp).drop_counted(Blame::InputPort),
     ]
 }
 
 fn ipv4() -> Vec<Rule> {
     let [from_server, to_client] = dhcp_replies(DropReason::RogueDhcp, DHCP);
-    vec![
-        from_server,
-        to_client,
-        Blame::InputPort.drop(DropReason::RogueQuerier, is_message(IGMP, IGMP_QUERY)),
-    ]
+    let query = Rule::new(DropReason::RogueQuerier)
+        .igmp_type(IGMP_QUERY)
+        .drop_counted(Blame::InputPort);
+    vec![from_server, to_client, query]
 }
 
 /// Returns the rules that drop DHCP replies. The port is compared before the protocol, because that
 /// is cheaper.
 fn dhcp_replies(reason: DropReason, [server, client]: [u16; 2]) -> [Rule; 2] {
-    [TH_SPORT.is(server), TH_DPORT.is(client)]
-        .map(|port| Blame::InputPort.drop(reason, [port, is_protocol(UDP)].concat()))
+    [
+        Rule::new(reason)
+            .sport(server)
+            .l4proto(UDP)
+            .drop_counted(Blame::InputPort),
+        Rule::new(reason)
+            .dport(client)
+            .l4proto(UDP)
+            .drop_counted(Blame::InputPort),
+    ]
 }
 
 fn arp() -> Vec<Rule> {
-    let is_arp = || [ETHER_TYPE.is(ARP), ARP_FORMAT.is(ARP_FORM)].concat();
-    let own_addresses = concat([IIFNAME, ARP_SADDR_ETHER, ARP_SADDR_IP], within(ADDRESSES4));
-    let own_mac = concat([IIFNAME, ARP_SADDR_ETHER], within(MACS));
     vec![
-        accept("own address", [is_arp(), own_addresses].concat()),
-        accept(
-            "address probe",
-            [is_arp(), own_mac, ARP_SADDR_IP.is(Ipv4Addr::UNSPECIFIED)].concat(),
-        ),
-        Blame::InputPort.drop(DropReason::SpoofedArp, Vec::new()),
+        Rule::new("own address")
+            .ether_type(ARP)
+            .eq(ARP_FORMAT, ARP_FORM)
+            .in_set([IIFNAME, ARP_SADDR_ETHER, ARP_SADDR_IP], ADDRESSES4)
+            .accept(),
+        Rule::new("address probe")
+            .ether_type(ARP)
+            .eq(ARP_FORMAT, ARP_FORM)
+            .in_set([IIFNAME, ARP_SADDR_ETHER], MACS)
+            .eq(ARP_SADDR_IP, Ipv4Addr::UNSPECIFIED)
+            .accept(),
+        Rule::new(DropReason::SpoofedArp).drop_counted(Blame::InputPort),
     ]
 }
 
 fn ipv6() -> Vec<Rule> {
-    let icmp = rule(
-        "ICMPv6",
-        [is_protocol(ICMPV6), vec![goto("verify_icmp6")]].concat(),
-    );
+    let icmp = Rule::new("ICMPv6").l4proto(ICMPV6).goto("verify_icmp6");
     let [from_server, to_client] = dhcp_replies(DropReason::RogueDhcpv6, DHCPV6);
     vec![icmp, from_server, to_client, spoofed_ipv6()]
 }
 
 fn spoofed_ipv6() -> Rule {
-    let is_foreign = concat(
-        [IIFNAME, IP6_SADDR],
-        Expression::NotIn(ADDRESSES6.to_owned()),
-    );
-    Blame::InputPort.drop(
-        DropReason::SpoofedIpv6,
-        [META_PROTOCOL.is(IPV6), is_foreign].concat(),
-    )
+    Rule::new(DropReason::SpoofedIpv6)
+        .meta_protocol(IPV6)
+        .not_in_set([IIFNAME, IP6_SADDR], ADDRESSES6)
+        .drop_counted(Blame::InputPort)
 }
 
 fn icmpv6() -> Vec<Rule> {
-    let is_type = |kind| is_message(ICMPV6, kind);
+    let forbid = |reason, kind| {
+        Rule::new(reason)
+            .icmpv6_type(kind)
+            .drop_counted(Blame::InputPort)
+    };
     let probe = |kind| {
-        let addresses = [
-            IP6_SADDR.is(Ipv6Addr::UNSPECIFIED),
-            IP6_DADDR.starts_with(&[0xff, 0x02]),
-        ];
-        accept(
-            "address probe",
-            [is_type(kind), META_PROTOCOL.is(IPV6), addresses.concat()].concat(),
-        )
+        Rule::new("address probe")
+            .icmpv6_type(kind)
+            .meta_protocol(IPV6)
+            .ip_saddr(Ipv6Addr::UNSPECIFIED)
+            .starts_with(IP6_DADDR, [0xff, 0x02])
+            .accept()
     };
     vec![
-        Blame::InputPort.drop(DropReason::RogueRouter, is_type(ROUTER_ADVERTISEMENT)),
-        Blame::InputPort.drop(DropReason::IcmpRedirect, is_type(REDIRECT)),
-        Blame::InputPort.drop(DropReason::RogueQuerier, is_type(MLD_QUERY)),
+        forbid(DropReason::RogueRouter, ROUTER_ADVERTISEMENT),
+        forbid(DropReason::IcmpRedirect, REDIRECT),
+        forbid(DropReason::RogueQuerier, MLD_QUERY),
         probe(SOLICITATION),
         probe(REPORT_V1),
         probe(REPORT_V2),
         spoofed_ipv6(),
-        rule(
-            "neighbour solicitation",
-            [is_type(SOLICITATION), vec![goto("verify_neighbour")]].concat(),
-        ),
-        rule(
-            "neighbour advertisement",
-            [is_type(ADVERTISEMENT), vec![goto("verify_target")]].concat(),
-        ),
+        Rule::new("neighbour solicitation")
+            .icmpv6_type(SOLICITATION)
+            .goto("verify_neighbour"),
+        Rule::new("neighbour advertisement")
+            .icmpv6_type(ADVERTISEMENT)
+            .goto("verify_target"),
     ]
 }
 
 /// Returns the rules that check the target of a neighbour advertisement.
 fn target() -> Vec<Rule> {
-    let is_own = concat([IIFNAME, NDP_TARGET], within(NDP_TARGETS));
     vec![
-        rule(
-            "own target address",
-            [is_own, vec![goto("verify_neighbour")]].concat(),
-        ),
-        Blame::InputPort.drop(DropReason::SpoofedNdp, Vec::new()),
+        Rule::new("own target address")
+            .in_set([IIFNAME, NDP_TARGET], NDP_TARGETS)
+            .goto("verify_neighbour"),
+        Rule::new(DropReason::SpoofedNdp).drop_counted(Blame::InputPort),
     ]
 }
 
 /// Returns the rules that check the link-layer address option of a neighbour solicitation or
 /// advertisement.
 fn neighbour() -> Vec<Rule> {
-    let has_length = |length: u16| [META_PROTOCOL.is(IPV6), IP6_LENGTH.is(length)].concat();
     vec![
-        accept("no link-layer address option", has_length(WITHOUT_OPTION)),
-        accept(
-            "own MAC address",
-            [
-                has_length(WITH_MAC),
-                concat([IIFNAME, NDP_MAC], within(NDP_MACS)),
-            ]
-            .concat(),
-        ),
-        Blame::InputPort.drop(DropReason::SpoofedNdp, Vec::new()),
+        Rule::new("no link-layer address option")
+            .meta_protocol(IPV6)
+            .eq(IP6_LENGTH, WITHOUT_OPTION)
+            .accept(),
+        Rule::new("own MAC address")
+            .meta_protocol(IPV6)
+            .eq(IP6_LENGTH, WITH_MAC)
+            .in_set([IIFNAME, NDP_MAC], NDP_MACS)
+            .accept(),
+        Rule::new(DropReason::SpoofedNdp).drop_counted(Blame::InputPort),
     ]
 }

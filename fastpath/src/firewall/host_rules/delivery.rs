@@ -36,12 +36,11 @@
 
 use std::collections::BTreeMap;
 
-use weft_nftables::builder::{accept, is_message, rule, suppress, within};
-use weft_nftables::field::{ETHER_DADDR, ETHER_SADDR, Field, IIFNAME, OIFNAME, concat};
-use weft_nftables::protocol::{ICMPV6, IGMP};
-use weft_nftables::{Chain, Element, Expression, Key, Rule, Set};
+use weft_nftables::field::{ETHER_DADDR, ETHER_SADDR, IIFNAME, OIFNAME};
+use weft_nftables::{Chain, Element, Key, Rule, Set};
 
-use super::{anti_spoofing, flood};
+use super::anti_spoofing::{MACS, PORTS, REPORT_V1};
+use super::flood;
 use crate::MacAddr;
 use crate::multicast::{IGMP_V1_REPORT, IGMP_V2_REPORT};
 use crate::names::HOST_VETH_PREFIX;
@@ -86,53 +85,41 @@ pub(super) fn sets(unchecked: &BTreeMap<String, MacAddr>) -> [(String, Set); 3] 
 /// It applies to ports without a spoof check, and only to MAC addresses that Weft assigns to
 /// containers.
 pub(super) fn remember_sender() -> Rule {
-    let remember = concat(
-        [IIFNAME, ETHER_SADDR],
-        Expression::UpdateSet(TAKEN_OVER.to_owned()),
-    );
-    rule(
-        "record taken-over MAC address",
-        [given_by_weft(ETHER_SADDR), remember].concat(),
-    )
+    Rule::new("record taken-over MAC address")
+        .starts_with(ETHER_SADDR, MacAddr::CONTAINER_PREFIX)
+        .update(TAKEN_OVER, [IIFNAME, ETHER_SADDR])
+        .build()
 }
 
 /// Returns the rule that jumps to [`chain`] for frames that leave by a local port.
 pub(super) fn dispatch() -> Rule {
-    let to_container = Expression::Is(HOST_VETH_PREFIX.into());
-    rule(
-        "to a local port",
-        vec![OIFNAME, to_container, Expression::Jump(CHAIN.to_owned())],
-    )
+    Rule::new("to a local port")
+        .starts_with(OIFNAME, HOST_VETH_PREFIX)
+        .jump(CHAIN)
 }
 
 /// Returns the name and the rules of the chain that filters frames leaving by a local port.
 pub(super) fn chain() -> (String, Chain) {
-    let receiver_in = |set: &str| concat([OIFNAME, ETHER_DADDR], within(set));
-    let report = |protocol, kind| {
-        let is_report = is_message(protocol, kind);
-        suppress(
-            "report of another group member",
-            [is_report, OIFNAME.within(anti_spoofing::PORTS)].concat(),
-        )
-    };
+    let receiver = [OIFNAME, ETHER_DADDR];
+    let report = || Rule::new("report of another group member");
     let rules = vec![
-        accept("own address", receiver_in(anti_spoofing::MACS)),
-        report(IGMP, IGMP_V1_REPORT),
-        report(IGMP, IGMP_V2_REPORT),
-        report(ICMPV6, anti_spoofing::REPORT_V1),
-        accept("multicast", flood::is_multicast()),
-        suppress(FOR_ANOTHER, OIFNAME.within(anti_spoofing::PORTS)),
-        accept("own address", receiver_in(UNCHECKED_MACS)),
-        accept("taken-over MAC address", receiver_in(TAKEN_OVER)),
-        suppress(
-            FOR_ANOTHER,
-            [given_by_weft(ETHER_DADDR), OIFNAME.within(UNCHECKED)].concat(),
-        ),
+        Rule::new("own address").in_set(receiver, MACS).accept(),
+        report().igmp_type(IGMP_V1_REPORT).oifname_in(PORTS).drop(),
+        report().igmp_type(IGMP_V2_REPORT).oifname_in(PORTS).drop(),
+        report().icmpv6_type(REPORT_V1).oifname_in(PORTS).drop(),
+        Rule::new("multicast").with(flood::is_multicast).accept(),
+        Rule::new(FOR_ANOTHER).oifname_in(PORTS).drop(),
+        // Only ports without a spoof check get this far.
+        Rule::new("own address")
+            .in_set(receiver, UNCHECKED_MACS)
+            .accept(),
+        Rule::new("taken-over MAC address")
+            .in_set(receiver, TAKEN_OVER)
+            .accept(),
+        Rule::new(FOR_ANOTHER)
+            .starts_with(ETHER_DADDR, MacAddr::CONTAINER_PREFIX)
+            .oifname_in(UNCHECKED)
+            .drop(),
     ];
-    (CHAIN.to_owned(), Chain { base: None, rules })
-}
-
-/// Matches if a MAC address is one that Weft assigns to containers.
-fn given_by_weft(mac: Field) -> Vec<Expression> {
-    mac.starts_with(&MacAddr::CONTAINER_PREFIX)
+    (CHAIN.to_owned(), Chain::regular(rules))
 }

@@ -16,11 +16,11 @@
 use std::net::Ipv4Addr;
 
 use weft_nftables::ether_type::IPV4;
-use weft_nftables::field::{IIFNAME, IP_DADDR, META_PROTOCOL};
-use weft_nftables::{Expression, Limit, Rule};
+use weft_nftables::field::IIFNAME;
+use weft_nftables::{Limit, Rule};
 use weft_problem::DropReason;
 
-use crate::drops::Blame;
+use crate::drops::{Blame, DropExt as _};
 use crate::names::BridgeName;
 
 /// The name of the nftables set that holds the DNS rate limiter of each port.
@@ -31,27 +31,16 @@ const BURST: u32 = 2_000;
 
 /// Returns the rules for the `input` chain.
 pub(super) fn rules(bridge: &BridgeName, name_server: Ipv4Addr, per_second: u32) -> [Rule; 2] {
-    let limit = Limit {
-        packets: per_second.into(),
-        seconds: 1,
-        burst: BURST,
-    };
-    let from_port = |condition| {
-        [
-            META_PROTOCOL.is(IPV4),
-            IP_DADDR.is(name_server),
-            vec![IIFNAME, condition],
-        ]
-        .concat()
-    };
     [
-        Blame::InputPort.drop(
-            DropReason::RemoteDnsQuery,
-            from_port(Expression::Is(bridge.uplinks())),
-        ),
-        Blame::InputPort.drop(
-            DropReason::DnsLimit,
-            from_port(Expression::OverRate(CLIENTS.to_owned(), limit)),
-        ),
+        Rule::new(DropReason::RemoteDnsQuery)
+            .meta_protocol(IPV4)
+            .ip_daddr(name_server)
+            .starts_with(IIFNAME, bridge.uplinks())
+            .drop_counted(Blame::InputPort),
+        Rule::new(DropReason::DnsLimit)
+            .meta_protocol(IPV4)
+            .ip_daddr(name_server)
+            .rate_over(CLIENTS, IIFNAME, Limit::per_second(per_second, BURST))
+            .drop_counted(Blame::InputPort),
     ]
 }

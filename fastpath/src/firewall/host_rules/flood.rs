@@ -29,14 +29,13 @@
 //! A GSO frame becomes up to 128 datagrams after this hook, and nftables cannot read how many. A
 //! frame that is too long to be one packet is therefore charged as that many.
 
-use weft_nftables::builder::{goto, rule, within};
 use weft_nftables::ether_type::ARP;
-use weft_nftables::field::{ETHER_DADDR, ETHER_TYPE, IIFNAME, concat};
-use weft_nftables::{Chain, Element, Expression, Key, Limit, Meta, Rule, Set};
+use weft_nftables::field::{ETHER_DADDR, IIFNAME, META_LENGTH};
+use weft_nftables::{Chain, Element, Key, Limit, Rule, RuleBuilder, Set};
 use weft_problem::DropReason;
 
 use super::{PortLimits, link_local};
-use crate::drops::Blame;
+use crate::drops::{Blame, DropExt as _};
 
 const CHAIN: &str = "flood";
 const CONTROL_CHAIN: &str = "flood_control";
@@ -63,14 +62,13 @@ pub(super) const RATE_TIMEOUT: u64 = 60;
 /// How long a storm outlasts its last excess broadcast, in seconds.
 const STORM_TIMEOUT: u64 = 1;
 /// The budget of each control group. Further frames count as data.
-const CONTROL_LIMIT: Limit = Limit {
-    packets: 100,
-    seconds: 1,
-    burst: 100,
-};
+const CONTROL_LIMIT: Limit = Limit::per_second(100, 100);
 /// The last octets of the control groups in 224.0.0.0/24 and ff02::/120, which IANA assigns alike:
 /// all nodes, all routers, OSPF (two), VRRP, IGMP or MLD reports, and mDNS.
 const CONTROL_GROUPS: [u8; 7] = [1, 2, 5, 6, 18, 22, 251];
+/// The bit that is set in broadcast and multicast MAC addresses.
+pub(super) const GROUP_BIT: [u8; 6] = [1, 0, 0, 0, 0, 0];
+const BROADCAST: [u8; 6] = [0xff; 6];
 /// The destination of STP's BPDUs (IEEE 802.1D).
 const BRIDGE_GROUP: [u8; 6] = [0x01, 0x80, 0xc2, 0, 0, 0];
 /// The MAC prefix of solicited-node groups (RFC 4291, RFC 2464).
@@ -78,17 +76,14 @@ const SOLICITED_NODES: [u8; 3] = [0x33, 0x33, 0xff];
 
 /// Returns the rule that applies the limits to broadcast and multicast frames.
 pub(super) fn dispatch() -> Rule {
-    let jump = Expression::Jump(CHAIN.to_owned());
-    rule(
-        "broadcast or multicast",
-        [is_multicast(), vec![jump]].concat(),
-    )
+    Rule::new("broadcast or multicast")
+        .with(is_multicast)
+        .jump(CHAIN)
 }
 
 /// Matches broadcast and multicast frames.
-pub(super) fn is_multicast() -> Vec<Expression> {
-    const GROUP_BIT: [u8; 6] = [1, 0, 0, 0, 0, 0];
-    ETHER_DADDR.has_bits(GROUP_BIT, GROUP_BIT)
+pub(super) fn is_multicast(rule: RuleBuilder) -> RuleBuilder {
+    rule.bits_eq(ETHER_DADDR, GROUP_BIT, GROUP_BIT)
 }
 
 pub(super) fn sets() -> [(String, Set); 8] {
@@ -119,64 +114,46 @@ pub(super) fn sets() -> [(String, Set); 8] {
 }
 
 pub(super) fn chains(limits: PortLimits, mtu: u32) -> [(String, Chain); 5] {
-    let classify = vec![
-        link_local::flood_rule(),
-        rule("GSO", [is_longer_than(mtu), vec![goto(GSO_CHAIN)]].concat()),
-        rule(
-            "control protocol",
-            vec![ETHER_DADDR, within(CONTROL), goto(CONTROL_CHAIN)],
-        ),
-        rule("ARP", [ETHER_TYPE.is(ARP), vec![goto(ARP_CHAIN)]].concat()),
-        rule(
-            "neighbour solicitation",
-            [
-                ETHER_DADDR.starts_with(&SOLICITED_NODES),
-                vec![goto(ARP_CHAIN)],
-            ]
-            .concat(),
-        ),
-        rule("data", vec![goto(DATA_CHAIN)]),
-    ];
-    let over_budget = Expression::OverRate(CONTROL_RATES.to_owned(), CONTROL_LIMIT);
-    let control = [
-        concat([IIFNAME, ETHER_DADDR], over_budget),
-        vec![goto(DATA_CHAIN)],
-    ]
-    .concat();
+    let control = Rule::new("beyond the budget of its group")
+        .rate_over(CONTROL_RATES, [IIFNAME, ETHER_DADDR], CONTROL_LIMIT)
+        .goto(DATA_CHAIN);
     // A container that connects to thousands of others starts with as many requests. The bridge
     // answers most of them by proxy ARP, but this hook cannot know which.
-    let arp = exceeds(ARP_RATES, limits.arp, limits.arp.saturating_mul(10));
+    let arp_limit = Limit::per_second(limits.arp, limits.arp.saturating_mul(10));
+    let arp = Rule::new(DropReason::ArpLimit)
+        .rate_over(ARP_RATES, IIFNAME, arp_limit)
+        .drop_counted(Blame::InputPort);
+    let single = data(limits, 1, [BROADCAST_RATES, MULTICAST_RATES]);
+    let gso = data(limits, SEGMENTS, [GSO_BROADCAST_RATES, GSO_MULTICAST_RATES]);
+
     let chains = [
-        (CHAIN, classify),
-        (
-            CONTROL_CHAIN,
-            vec![rule("beyond the budget of its group", control)],
-        ),
-        (
-            ARP_CHAIN,
-            vec![Blame::InputPort.drop(DropReason::ArpLimit, arp)],
-        ),
-        (
-            DATA_CHAIN,
-            data(limits, 1, [BROADCAST_RATES, MULTICAST_RATES]),
-        ),
-        (
-            GSO_CHAIN,
-            data(limits, SEGMENTS, [GSO_BROADCAST_RATES, GSO_MULTICAST_RATES]),
-        ),
+        (CHAIN, classify(mtu)),
+        (CONTROL_CHAIN, vec![control]),
+        (ARP_CHAIN, vec![arp]),
+        (DATA_CHAIN, single),
+        (GSO_CHAIN, gso),
     ];
-    chains.map(|(name, rules)| (name.to_owned(), Chain { base: None, rules }))
+    chains.map(|(name, rules)| (name.to_owned(), Chain::regular(rules)))
 }
 
-/// Matches frames that reach the next power of two above the MTU. The length is in host byte order,
-/// so it can be masked but not ordered.
-fn is_longer_than(mtu: u32) -> Vec<Expression> {
-    let least = (mtu + 1).next_power_of_two().max(GSO_LENGTH);
-    let high_bits = Expression::Masked((!(least - 1)).to_ne_bytes().to_vec());
+/// Returns the rules that send a frame to the chain with its budget.
+fn classify(mtu: u32) -> Vec<Rule> {
+    // The length is in host byte order, so it can be masked but not ordered. A frame therefore
+    // counts as GSO only from the next power of two above the MTU.
+    let gso_length = (mtu + 1).next_power_of_two().max(GSO_LENGTH);
     vec![
-        Expression::Meta(Meta::Length),
-        high_bits,
-        Expression::IsNot(vec![0; 4]),
+        link_local::flood_rule(),
+        Rule::new("GSO")
+            .bits_ne(META_LENGTH, !(gso_length - 1), 0)
+            .goto(GSO_CHAIN),
+        Rule::new("control protocol")
+            .in_set(ETHER_DADDR, CONTROL)
+            .goto(CONTROL_CHAIN),
+        Rule::new("ARP").ether_type(ARP).goto(ARP_CHAIN),
+        Rule::new("neighbour solicitation")
+            .starts_with(ETHER_DADDR, SOLICITED_NODES)
+            .goto(ARP_CHAIN),
+        Rule::new("data").goto(DATA_CHAIN),
     ]
 }
 
@@ -185,34 +162,21 @@ fn is_longer_than(mtu: u32) -> Vec<Expression> {
 fn data(limits: PortLimits, packets: u32, [broadcasts, multicasts]: [&str; 2]) -> Vec<Rule> {
     let broadcast_rate = limits.broadcast.div_ceil(packets);
     let multicast_rate = limits.multicast.div_ceil(packets);
-    let storm = [
-        ETHER_DADDR.is([0xff; 6]),
-        // The burst is small, because a storm passes unchecked until it is used up.
-        exceeds(broadcasts, broadcast_rate, broadcast_rate.div_ceil(3)),
-        vec![IIFNAME, Expression::UpdateSet(STORMS.to_owned())],
-    ];
-    let multicast = [
-        ETHER_DADDR.is_not([0xff; 6]),
-        exceeds(multicasts, multicast_rate, multicast_rate),
-    ];
+    // The burst is small, because a storm passes unchecked until it is used up.
+    let broadcast_limit = Limit::per_second(broadcast_rate, broadcast_rate.div_ceil(3));
+    let multicast_limit = Limit::per_second(multicast_rate, multicast_rate);
     vec![
-        rule("detect a storm", storm.concat()),
-        Blame::InputPort.drop(DropReason::BroadcastLimit, IIFNAME.within(STORMS)),
-        Blame::InputPort.drop(DropReason::MulticastLimit, multicast.concat()),
-    ]
-}
-
-/// Matches if the input port exceeds a rate. The named set holds a token bucket for each port.
-fn exceeds(set: &str, per_second: u32, burst: u32) -> Vec<Expression> {
-    vec![
-        IIFNAME,
-        Expression::OverRate(
-            set.to_owned(),
-            Limit {
-                packets: per_second.into(),
-                seconds: 1,
-                burst,
-            },
-        ),
+        Rule::new("detect a storm")
+            .eq(ETHER_DADDR, BROADCAST)
+            .rate_over(broadcasts, IIFNAME, broadcast_limit)
+            .update(STORMS, IIFNAME)
+            .build(),
+        Rule::new(DropReason::BroadcastLimit)
+            .iifname_in(STORMS)
+            .drop_counted(Blame::InputPort),
+        Rule::new(DropReason::MulticastLimit)
+            .ne(ETHER_DADDR, BROADCAST)
+            .rate_over(multicasts, IIFNAME, multicast_limit)
+            .drop_counted(Blame::InputPort),
     ]
 }

@@ -25,7 +25,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use weft_nftables::{CtKey, Expression, Meta, Rule};
+use weft_nftables::{Expression, Rule, status};
 
 use super::HostRules;
 use crate::names::BridgeName;
@@ -166,29 +166,15 @@ impl Accept {
     /// Returns the rule for nftables. Unless the chain [`is_native`](Self::is_native),
     /// `iptables-nft` can parse it too.
     pub(crate) fn rule(self, bridge: &BridgeName, is_native: bool) -> Rule {
-        // Include the trailing NUL, so that the whole name is compared and not a prefix.
-        let name = Expression::Is([bridge.as_str().as_bytes(), &[0]].concat());
-        let mut expressions = match self {
-            Self::FromBridge => vec![Expression::Meta(Meta::InterfaceIn), name],
-            Self::Replies if is_native => vec![
-                Expression::Meta(Meta::InterfaceOut),
-                name,
-                Expression::Ct(CtKey::Status),
-                Expression::Masked(KNOWN_STATUS.to_ne_bytes().into()),
-                Expression::IsNot(vec![0; 4]),
-            ],
-            Self::Replies => vec![
-                Expression::Meta(Meta::InterfaceOut),
-                name,
-                Expression::Established,
-            ],
-            Self::ToBridge => vec![Expression::Meta(Meta::InterfaceOut), name],
+        let name = bridge.as_str();
+        let rule = Rule::new(mark(bridge));
+        let rule = match self {
+            Self::FromBridge => rule.iifname(name),
+            Self::Replies if is_native => rule.oifname(name).ct_status(KNOWN_STATUS),
+            Self::Replies => rule.oifname(name).xt_established_or_dnat(),
+            Self::ToBridge => rule.oifname(name),
         };
-        expressions.extend([Expression::Counter, Expression::Accept]);
-        Rule {
-            expressions: expressions.into(),
-            comment: mark(bridge).into(),
-        }
+        rule.counter().accept()
     }
 
     /// Whether a chain with these rules has a `ct` match of another program, which iptables does
@@ -225,9 +211,8 @@ impl Accept {
     }
 }
 
-/// `ct status expected,confirmed,dnat`: the connection is related to another, was accepted before,
-/// or is DNATed.
-const KNOWN_STATUS: u32 = 1 | 1 << 3 | 1 << 5;
+/// The connection is related to another, was accepted before, or is DNATed.
+const KNOWN_STATUS: u32 = status::EXPECTED | status::CONFIRMED | status::DNAT;
 
 /// The tag in the comment of our rules. The name of the bridge follows it.
 const MARK: &str = "weft/";

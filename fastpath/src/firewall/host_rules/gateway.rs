@@ -29,20 +29,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use weft_nftables::builder::{IpVersion, accept, goto, is, is_message, rule};
 use weft_nftables::ether_type::{ARP, IPV4, IPV6};
 use weft_nftables::field::{
-    ARP_DADDR_IP, ARP_SADDR_IP, ETHER_SADDR, Field, IIFNAME, IP_SADDR, IP6_SADDR, META_PROTOCOL,
-    NDP_TARGET,
+    ARP_DADDR_IP, ARP_SADDR_IP, ETHER_SADDR, Field, IIFNAME, IP_SADDR, IP6_SADDR, NDP_TARGET,
 };
-use weft_nftables::protocol::ICMPV6;
 use weft_nftables::{
-    Chain, Element, Expression, Family, Key, Meta, Rule, Set, Table, TableChange, TableId,
+    Chain, Element, Family, IpVersion, Key, Rule, Set, Table, TableChange, TableId,
 };
 use weft_problem::DropReason;
 
 use super::anti_spoofing::{self, ADVERTISEMENT, SpoofCheck};
-use crate::drops::{Blame, drop, with_counters};
+use crate::drops::{Blame, DropExt as _, with_counters};
 use crate::names::{BridgeName, GROUP, table_name};
 use crate::pipeline;
 use crate::policy::secondary::GatewayBridge;
@@ -59,10 +56,7 @@ const GATEWAY: &str = "gateway";
 
 /// Adds the spoof checks of these ports to the table for secondary interfaces.
 pub(super) fn add_checks(mut table: Table, checks: &BTreeMap<String, SpoofCheck>) -> Table {
-    let mut rules = vec![accept(
-        "Weft's own port",
-        vec![Expression::Meta(Meta::GroupIn), is(&GROUP.to_ne_bytes())],
-    )];
+    let mut rules = vec![Rule::new("Weft's own port").iifgroup(GROUP).accept()];
     if !checks.is_empty() {
         rules.extend(anti_spoofing::ingress_rules());
         table
@@ -120,96 +114,58 @@ fn table(
     let macs = checks
         .values()
         .map(|check| Element::Mac(check.mac.octets()));
-    let held = gateways().filter(|address| needs_permits && address.is_ipv4());
-    let mut sets = BTreeMap::from([
-        (
-            KNOWN.to_owned(),
-            Set::new(
-                Key::Interface,
-                checks.keys().cloned().map(Element::Interface).collect(),
-            ),
-        ),
-        (TAKEN.to_owned(), Set::new(Key::Mac, macs.collect())),
-        (
-            GATEWAY.to_owned(),
-            Set::new(IpVersion::V4.key(), held.map(Element::Address).collect()),
-        ),
-    ]);
-    for ip in IpVersion::ALL {
-        let own = taken
-            .iter()
-            .copied()
-            .filter(|address| IpVersion::of(*address) == ip);
-        sets.insert(
-            ip.name(TAKEN),
-            Set::new(ip.key(), own.map(Element::Address).collect()),
-        );
-    }
+    let held: Vec<IpAddr> = gateways().filter(|_| needs_permits).collect();
     let targets = taken
         .iter()
         .copied()
         .filter(IpAddr::is_ipv6)
         .map(Element::Address);
-    sets.insert(
-        TAKEN_TARGETS.to_owned(),
-        Set::new(Key::NdpTarget, targets.collect()),
-    );
-    let is_unknown = vec![
-        IIFNAME,
-        is(DOCKER_VETH.as_bytes()),
-        IIFNAME,
-        Expression::NotIn(KNOWN.to_owned()),
-        goto(UNKNOWN),
-    ];
-    let advertised =
-        Blame::InputPort.drop(DropReason::SpoofedNdp, NDP_TARGET.within(TAKEN_TARGETS));
-    let chains = [
-        (
-            "prerouting".to_owned(),
-            pipeline::UNKNOWN_PORTS.with(vec![rule("unknown port", is_unknown)]),
-        ),
-        (
-            UNKNOWN.to_owned(),
-            Chain {
-                base: None,
-                rules: unknown(),
-            },
-        ),
-        (
-            ADVERTISED.to_owned(),
-            Chain {
-                base: None,
-                rules: vec![advertised],
-            },
-        ),
-    ];
-    with_counters(Table {
-        flags: 0,
-        chains: chains.into(),
-        sets,
-    })
+
+    let mut table = Table::default();
+    table.add_set(KNOWN, Set::interfaces(checks.keys()));
+    table.add_set(GATEWAY, Set::addresses(IpVersion::V4, &held));
+    table.add_set(TAKEN, Set::new(Key::Mac, macs.collect()));
+    table.add_set(TAKEN_TARGETS, Set::new(Key::NdpTarget, targets.collect()));
+    for ip in IpVersion::ALL {
+        table.add_set(ip.name(TAKEN), Set::addresses(ip, &taken));
+    }
+
+    let dispatch = Rule::new("unknown port")
+        .starts_with(IIFNAME, DOCKER_VETH)
+        .iifname_not_in(KNOWN)
+        .goto(UNKNOWN);
+    // This lookup has a chain of its own, because its rule must not match ICMPv6: see `NDP_TARGET`.
+    let advertised = Rule::new(DropReason::SpoofedNdp)
+        .in_set(NDP_TARGET, TAKEN_TARGETS)
+        .drop_counted(Blame::InputPort);
+    table.add_chain("prerouting", pipeline::UNKNOWN_PORTS.with(vec![dispatch]));
+    table.add_chain(UNKNOWN, Chain::regular(unknown()));
+    table.add_chain(ADVERTISED, Chain::regular([advertised]));
+    with_counters(table)
 }
 
 fn unknown() -> Vec<Rule> {
-    // A VLAN tag would hide `ETHER_TYPE`.
-    let is_taken = |why, kind: u16, address: Field, ip: IpVersion| {
-        Blame::InputPort.drop(
-            why,
-            [META_PROTOCOL.is(kind), address.within(&ip.name(TAKEN))].concat(),
-        )
+    // A VLAN tag would hide the protocol from `ether type`.
+    let drop_taken = |reason, ether_type, address: Field, ip: IpVersion| {
+        Rule::new(reason)
+            .meta_protocol(ether_type)
+            .in_set(address, &ip.name(TAKEN))
+            .drop_counted(Blame::InputPort)
     };
     vec![
-        Blame::InputPort.drop(DropReason::SpoofedMac, ETHER_SADDR.within(TAKEN)),
-        is_taken(DropReason::SpoofedIpv4, IPV4, IP_SADDR, IpVersion::V4),
-        is_taken(DropReason::SpoofedArp, ARP, ARP_SADDR_IP, IpVersion::V4),
-        is_taken(DropReason::SpoofedIpv6, IPV6, IP6_SADDR, IpVersion::V6),
-        rule(
-            "neighbour advertisement",
-            [is_message(ICMPV6, ADVERTISEMENT), vec![goto(ADVERTISED)]].concat(),
-        ),
-        drop(
-            DropReason::AwaitingPermit,
-            [META_PROTOCOL.is(ARP), ARP_DADDR_IP.within(GATEWAY)].concat(),
-        ),
+        Rule::new(DropReason::SpoofedMac)
+            .in_set(ETHER_SADDR, TAKEN)
+            .drop_counted(Blame::InputPort),
+        drop_taken(DropReason::SpoofedIpv4, IPV4, IP_SADDR, IpVersion::V4),
+        drop_taken(DropReason::SpoofedArp, ARP, ARP_SADDR_IP, IpVersion::V4),
+        drop_taken(DropReason::SpoofedIpv6, IPV6, IP6_SADDR, IpVersion::V6),
+        Rule::new("neighbour advertisement")
+            .icmpv6_type(ADVERTISEMENT)
+            .goto(ADVERTISED),
+        Rule::new(DropReason::AwaitingPermit)
+            .meta_protocol(ARP)
+            .in_set(ARP_DADDR_IP, GATEWAY)
+            .counter()
+            .drop(),
     ]
 }

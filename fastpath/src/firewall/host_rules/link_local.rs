@@ -23,21 +23,21 @@
 //! }
 //! ```
 
-use weft_nftables::builder::{is, is_ethernet, rule, suppress};
 use weft_nftables::field::{ETHER_DADDR, IIFNAME};
-use weft_nftables::{Chain, Expression, Meta, Rule, Table};
+use weft_nftables::{Chain, Rule, RuleBuilder, Table};
 use weft_problem::DropReason;
 
 use super::gateway::DOCKER_VETH;
-use crate::drops::Blame;
-use crate::nat::rules::is_ours;
+use crate::drops::{Blame, DropExt as _};
+use crate::names::GROUP;
 use crate::policy::secondary::INTERFACES;
 
 const CHAIN: &str = "link-local";
 const LLDP: [u8; 6] = [0x01, 0x80, 0xc2, 0, 0, 0x0e];
 
-fn is_link_local() -> Vec<Expression> {
-    ETHER_DADDR.has_bits(
+fn is_link_local(rule: RuleBuilder) -> RuleBuilder {
+    rule.bits_eq(
+        ETHER_DADDR,
         [0xff, 0xff, 0xff, 0xff, 0xff, 0xf0],
         [0x01, 0x80, 0xc2, 0, 0, 0],
     )
@@ -46,40 +46,35 @@ fn is_link_local() -> Vec<Expression> {
 /// Returns the rule that keeps our bridge from flooding LLDP. No bridge forwards it, so that counts
 /// as no loss.
 pub(super) fn flood_rule() -> Rule {
-    suppress("LLDP", ETHER_DADDR.is(LLDP))
+    Rule::new("LLDP").eq(ETHER_DADDR, LLDP).drop()
 }
 
 /// Returns the rule for the `input` hook of our bridge.
 pub(super) fn input_rule() -> Rule {
-    suppress(
-        "link-local group address",
-        [is_link_local(), is_ours(Meta::GroupIn)].concat(),
-    )
+    Rule::new("link-local group address")
+        .with(is_link_local)
+        .iifgroup(GROUP)
+        .drop()
 }
 
 /// Adds the rules to the `inet` table for secondary interfaces.
 pub(super) fn add_to(mut table: Table) -> Table {
-    let ports = [
-        IIFNAME.within(INTERFACES),
-        vec![IIFNAME, is(DOCKER_VETH.as_bytes())],
+    let rules = [
+        Rule::new(DropReason::LinkLocal)
+            .iifname_in(INTERFACES)
+            .drop_counted(Blame::InputPort),
+        Rule::new(DropReason::LinkLocal)
+            .starts_with(IIFNAME, DOCKER_VETH)
+            .drop_counted(Blame::InputPort),
     ];
-    let rules = ports.map(|port| Blame::InputPort.drop(DropReason::LinkLocal, port));
-    table.chains.insert(
-        CHAIN.to_owned(),
-        Chain {
-            base: None,
-            rules: rules.into(),
-        },
-    );
-    let dispatch = [
-        is_ethernet(),
-        is_link_local(),
-        vec![Expression::Jump(CHAIN.to_owned())],
-    ];
+    table.add_chain(CHAIN, Chain::regular(rules));
+
+    let dispatch = Rule::new("link-local group address")
+        .iiftype_ether()
+        .with(is_link_local)
+        .jump(CHAIN);
     if let Some(chain) = table.chains.get_mut("prerouting") {
-        chain
-            .rules
-            .insert(0, rule("link-local group address", dispatch.concat()));
+        chain.rules.insert(0, dispatch);
     }
     table
 }

@@ -27,16 +27,15 @@
 //! IPv6 has the same rules in the table `ip6 weft-<bridge>`. Neighbour discovery traverses this
 //! hook too, but the kernel does not translate untracked packets.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
-use weft_nftables::builder::{IpVersion, accept, inside, is_dnat, outside, rule};
-use weft_nftables::{Element, Expression, Key, Meta, Set, Table};
+use weft_nftables::{Element, IpVersion, Rule, RuleBuilder, Set, Table, status};
 
 use crate::names::BridgeName;
-use crate::pipeline::{self, has_mark, route_marks_of};
+use crate::pipeline::{self, MarkExt as _, route_marks_of};
 
 /// The name of the nftables set that holds the addresses of this host's containers.
 const HERE: &str = "here";
@@ -80,91 +79,88 @@ impl Masquerade {
 
     /// Builds the nftables table.
     pub fn table(&self, bridge: &BridgeName) -> Table {
-        let version = IpVersion::of(self.range.addr());
-        let multicast = match self.range {
-            IpNet::V4(_) => IpNet::new_assert(Ipv4Addr::new(224, 0, 0, 0).into(), 4),
-            IpNet::V6(_) => IpNet::new_assert(Ipv6Addr::new(0xff00, 0, 0, 0, 0, 0, 0, 0).into(), 8),
+        let ip = IpVersion::of(self.range.addr());
+        let base = match ip {
+            IpVersion::V4 => pipeline::MASQUERADE4,
+            IpVersion::V6 => pipeline::MASQUERADE6,
         };
-        // Include the trailing NUL, so that the whole name is compared and not a prefix.
-        let name = [bridge.as_str().as_bytes(), &[0]].concat();
-        let outward = |range| {
-            [
-                inside(version.source(), range),
-                outside(version.destination(), range),
-                outside(version.destination(), multicast),
-                vec![
-                    Expression::Meta(Meta::InterfaceOut),
-                    Expression::IsNot(name.clone()),
-                    Expression::Masquerade,
-                ],
-            ]
+        let here = self.here.iter().copied().map(Element::Address);
+        let mut rules = self.outward_rules(ip, bridge);
+        rules.extend(self.inward_rules(ip, bridge));
+
+        let mut table = Table::default();
+        table.add_chain("postrouting", base.with(rules));
+        table.add_set(HERE, Set::new(ip.key(), here.collect()));
+        table
+    }
+
+    /// Returns the rules for connections from containers.
+    fn outward_rules(&self, ip: IpVersion, bridge: &BridgeName) -> Vec<Rule> {
+        let multicast = match ip {
+            IpVersion::V4 => IpNet::new_assert(Ipv4Addr::new(224, 0, 0, 0).into(), 4),
+            IpVersion::V6 => {
+                IpNet::new_assert(Ipv6Addr::new(0xff00, 0, 0, 0, 0, 0, 0, 0).into(), 8)
+            }
         };
-        let inward = [
-            outside(version.source(), self.range),
-            inside(version.destination(), self.range),
-            vec![
-                Expression::Meta(Meta::InterfaceOut),
-                Expression::Is(name.clone()),
-            ],
-        ]
-        .concat();
-        let from_host = vec![
-            Expression::SourceType,
-            Expression::this_host(),
-            Expression::Masquerade,
-        ];
-        let elsewhere = vec![
-            version.destination(),
-            Expression::NotIn(HERE.to_owned()),
-            Expression::Masquerade,
-        ];
+        let leaves = |range: IpNet| {
+            move |rule: RuleBuilder| {
+                rule.ip_saddr(range)
+                    .ip_daddr_not(range)
+                    .ip_daddr_not(multicast)
+                    .oifname_not(bridge.as_str())
+            }
+        };
+
         let mut rules = Vec::new();
         if self.has_subnet_routes {
-            rules.push(accept(
-                "to a routed subnet",
-                has_mark(route_marks_of(bridge)),
-            ));
+            rules.push(
+                Rule::new("to a routed subnet")
+                    .mark_prefix(route_marks_of(bridge))
+                    .accept(),
+            );
         }
         if self.outward {
-            let ranges = [&self.range].into_iter().chain(&self.earlier);
-            rules
-                .extend(ranges.map(|range| {
-                    rule("containers to external networks", outward(*range).concat())
-                }));
+            for range in self.ranges() {
+                rules.push(
+                    Rule::new("containers to external networks")
+                        .with(leaves(range))
+                        .masquerade(),
+                );
+            }
         } else {
             // The server would reply on its Weft interface, past the DNAT.
-            rules.push(rule(
-                "to a port that Docker publishes",
-                [is_dnat(), outward(self.range).concat()].concat(),
-            ));
+            rules.push(
+                Rule::new("to a port that Docker publishes")
+                    .ct_status(status::DNAT)
+                    .with(leaves(self.range))
+                    .masquerade(),
+            );
         }
-        rules.push(rule(
-            "this host to containers",
-            [inward.clone(), from_host].concat(),
-        ));
-        rules.push(rule(
-            "DNATed clients to remote containers",
-            [inward, is_dnat(), elsewhere].concat(),
-        ));
-        let base = if version == IpVersion::V4 {
-            pipeline::MASQUERADE4
-        } else {
-            pipeline::MASQUERADE6
+        rules
+    }
+
+    /// Returns the rules for connections to containers.
+    fn inward_rules(&self, ip: IpVersion, bridge: &BridgeName) -> [Rule; 2] {
+        let enters = |rule: RuleBuilder| {
+            rule.ip_saddr_not(self.range)
+                .ip_daddr(self.range)
+                .oifname(bridge.as_str())
         };
-        let chain = base.with(rules);
-        let key = if self.range.addr().is_ipv4() {
-            Key::Ipv4
-        } else {
-            Key::Ipv6
-        };
-        let here = Set::new(
-            key,
-            self.here.iter().copied().map(Element::Address).collect(),
-        );
-        Table {
-            chains: BTreeMap::from([("postrouting".to_owned(), chain)]),
-            sets: BTreeMap::from([(HERE.to_owned(), here)]),
-            ..Table::default()
-        }
+        [
+            Rule::new("this host to containers")
+                .with(enters)
+                .fib_saddr_local()
+                .masquerade(),
+            Rule::new("DNATed clients to remote containers")
+                .with(enters)
+                .ct_status(status::DNAT)
+                .ip_daddr_not_in(ip, HERE)
+                .masquerade(),
+        ]
+    }
+
+    /// Returns the current range, and then the earlier ones.
+    pub(crate) fn ranges(&self) -> impl Iterator<Item = IpNet> {
+        std::iter::once(&self.range).chain(&self.earlier).copied()
     }
 }

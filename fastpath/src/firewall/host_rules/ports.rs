@@ -37,18 +37,17 @@
 //! and the bucket refills in five minutes, which is also the FDB ageing time. A port therefore
 //! never has more than twice the configured number of addresses.
 
-use weft_nftables::builder::{accept, rule, within};
-use weft_nftables::field::{ETHER_DADDR, ETHER_SADDR, Field, IIFNAME, concat};
-use weft_nftables::{Expression, Key, Limit, Meta, Rule, Set, Table};
+use weft_nftables::field::{ETHER_DADDR, ETHER_SADDR, IIFNAME};
+use weft_nftables::{Key, Limit, Rule, Set, Table};
 use weft_problem::DropReason;
 
 use super::{
     HostRules, LocalPorts, PortLimits, anti_spoofing, delivery, dns, flood, link_local, uplinks,
 };
 use crate::MacAddr;
-use crate::drops::{Blame, with_counters};
+use crate::drops::{Blame, DropExt as _, with_counters};
 use crate::names::{BridgeName, GROUP, HOST_VETH_PREFIX};
-use crate::pipeline::{self, MARK_FROM_OVERLAY, set_mark};
+use crate::pipeline::{self, MARK_FROM_OVERLAY};
 
 const NEWCOMERS: &str = "newcomers";
 const SENDERS: &str = "senders";
@@ -106,28 +105,32 @@ pub(super) fn table(bridge: &BridgeName, wanted: &HostRules) -> Table {
 
 /// Returns the rules for every local port, with or without a spoof check.
 fn every_port(bridge: &BridgeName) -> Vec<Rule> {
-    let uplink = vec![IIFNAME, Expression::Is(bridge.uplinks())];
-    let group = vec![
-        Expression::Meta(Meta::GroupIn),
-        Expression::IsNot(GROUP.to_ne_bytes().to_vec()),
-    ];
-    let device = |mac: Field| mac.starts_with(&MacAddr::VXLAN_PREFIX);
-    let other_port = vec![IIFNAME, Expression::IsNot(HOST_VETH_PREFIX.into())];
     let [to_container, to_bridge] = anti_spoofing::shortcuts();
-    // The IP stack forwards no frame of another type.
-    let for_this_host = Expression::Meta(Meta::PacketType).is([libc::PACKET_HOST]);
     vec![
-        rule(
-            "from another host",
-            [for_this_host, uplink.clone(), set_mark(MARK_FROM_OVERLAY)].concat(),
-        ),
-        accept("not a container port", other_port),
+        // The IP stack forwards no frame of another packet type.
+        Rule::new("from another host")
+            .pkttype_host()
+            .starts_with(IIFNAME, bridge.uplinks())
+            .mark_set(MARK_FROM_OVERLAY)
+            .build(),
+        Rule::new("not a container port")
+            .not_starts_with(IIFNAME, HOST_VETH_PREFIX)
+            .accept(),
         to_container,
         to_bridge,
-        accept("uplink", uplink),
-        accept("not a Weft interface", group),
-        Blame::InputPort.drop(DropReason::FromVxlanMac, device(ETHER_SADDR)),
-        Blame::InputPort.drop(DropReason::ToVxlanMac, device(ETHER_DADDR)),
+        // An uplink gets this far if the bridge's name begins like that of a host veth.
+        Rule::new("uplink")
+            .starts_with(IIFNAME, bridge.uplinks())
+            .accept(),
+        Rule::new("not a Weft interface")
+            .iifgroup_not(GROUP)
+            .accept(),
+        Rule::new(DropReason::FromVxlanMac)
+            .starts_with(ETHER_SADDR, MacAddr::VXLAN_PREFIX)
+            .drop_counted(Blame::InputPort),
+        Rule::new(DropReason::ToVxlanMac)
+            .starts_with(ETHER_DADDR, MacAddr::VXLAN_PREFIX)
+            .drop_counted(Blame::InputPort),
         flood::dispatch(),
     ]
 }
@@ -135,21 +138,22 @@ fn every_port(bridge: &BridgeName) -> Vec<Rule> {
 /// Returns the rules that limit how many source MAC addresses a port may use. They apply only to
 /// ports without a spoof check.
 fn senders(limits: PortLimits) -> [Rule; 4] {
-    let sender = |operation| concat([IIFNAME, ETHER_SADDR], operation);
-    let packets = limits.macs.div_ceil(AGEING_MINUTES).into();
+    let sender = [IIFNAME, ETHER_SADDR];
     let limit = Limit {
-        packets,
+        packets: limits.macs.div_ceil(AGEING_MINUTES).into(),
         seconds: 60,
         burst: limits.macs,
     };
-    let above = vec![IIFNAME, Expression::OverRate(NEWCOMERS.to_owned(), limit)];
     [
-        accept("own MAC address", sender(within(delivery::UNCHECKED_MACS))),
-        accept("known MAC address", sender(within(SENDERS))),
-        Blame::InputPort.drop(DropReason::MacLimit, above),
-        rule(
-            "new MAC address",
-            sender(Expression::UpdateSet(SENDERS.to_owned())),
-        ),
+        Rule::new("own MAC address")
+            .in_set(sender, delivery::UNCHECKED_MACS)
+            .accept(),
+        Rule::new("known MAC address")
+            .in_set(sender, SENDERS)
+            .accept(),
+        Rule::new(DropReason::MacLimit)
+            .rate_over(NEWCOMERS, IIFNAME, limit)
+            .drop_counted(Blame::InputPort),
+        Rule::new("new MAC address").update(SENDERS, sender).build(),
     ]
 }

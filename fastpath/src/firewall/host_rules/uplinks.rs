@@ -41,16 +41,15 @@
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, Ipv6Addr};
 
-use weft_nftables::builder::{accept, goto, is_message, rule, suppress, within};
 use weft_nftables::ether_type::{ARP, IPV6};
 use weft_nftables::field::{
-    ARP_DADDR_IP, ARP_OPERATION, ARP_SADDR_IP, ETHER_DADDR, ETHER_SADDR, ETHER_TYPE, IP6_SADDR,
-    META_PROTOCOL, MLD_RECORD_GROUP, MLD_RECORD_TYPE, OIFNAME, concat,
+    ARP_DADDR_IP, ARP_OPERATION, ARP_SADDR_IP, ETHER_DADDR, ETHER_SADDR, MLD_RECORD_GROUP,
+    MLD_RECORD_TYPE,
 };
-use weft_nftables::protocol::ICMPV6;
-use weft_nftables::{Chain, Element, Expression, Key, Rule, Set};
+use weft_nftables::{Chain, Element, Key, Rule, RuleBuilder, Set};
 
 use super::anti_spoofing::{PINNED, REPORT_V2, SOLICITATION};
+use super::flood::GROUP_BIT;
 use crate::names::BridgeName;
 use crate::uplink::UplinkPort;
 
@@ -78,73 +77,70 @@ pub(super) fn set(addresses: &BTreeSet<Ipv4Addr>) -> (String, Set) {
 
 /// Returns the rules for the `postrouting` chain.
 pub(super) fn dispatch(bridge: &BridgeName) -> Vec<Rule> {
-    let mut rules = vec![accept(
-        "unicast",
-        ETHER_DADDR.has_bits([1, 0, 0, 0, 0, 0], [0; 6]),
-    )];
+    let mut rules = vec![
+        Rule::new("unicast")
+            .bits_eq(ETHER_DADDR, GROUP_BIT, [0; 6])
+            .accept(),
+    ];
     // Match whole interface names. The prefix `weft-` would also match the uplinks of a bridge
     // `weft-2`, which may belong to another cluster with the same addresses.
     for uplink in UplinkPort::ALL {
-        let leaves = OIFNAME.is(bridge.uplink(uplink).as_str());
-        rules.push(rule(
-            "to other hosts",
-            [leaves, vec![goto(TO_UPLINK)]].concat(),
-        ));
+        let name = bridge.uplink(uplink);
+        rules.push(Rule::new("to other hosts").oifname(&name).goto(TO_UPLINK));
     }
     rules
 }
 
 pub(super) fn chains() -> [(String, Chain); 2] {
     [(TO_UPLINK, to_uplink()), (ANNOUNCEMENTS, announcements())]
-        .map(|(name, rules)| (name.to_owned(), Chain { base: None, rules }))
+        .map(|(name, rules)| (name.to_owned(), Chain::regular(rules)))
 }
 
 fn to_uplink() -> Vec<Rule> {
-    let arp = |conditions| [ETHER_TYPE.is(ARP), conditions].concat();
-    let jump = vec![Expression::Jump(ANNOUNCEMENTS.to_owned())];
     vec![
-        rule(
-            "container with a spoof check",
-            [ETHER_SADDR.within(PINNED), jump].concat(),
-        ),
-        accept("not ARP", ETHER_TYPE.is_not(ARP)),
-        accept("not an ARP request", arp(ARP_OPERATION.is_not(REQUEST))),
-        accept("address probe", arp(ARP_SADDR_IP.is(Ipv4Addr::UNSPECIFIED))),
-        accept("gratuitous ARP", is_gratuitous()),
-        suppress(
-            "ARP request for a local container",
-            arp(concat([ARP_DADDR_IP, ARP_DADDR_IP], within(LOCAL))),
-        ),
+        Rule::new("container with a spoof check")
+            .in_set(ETHER_SADDR, PINNED)
+            .jump(ANNOUNCEMENTS),
+        Rule::new("not ARP").ether_type_not(ARP).accept(),
+        // The remaining rules repeat the EtherType, so that `nft` can name the fields of ARP.
+        Rule::new("not an ARP request")
+            .ether_type(ARP)
+            .ne(ARP_OPERATION, REQUEST)
+            .accept(),
+        Rule::new("address probe")
+            .ether_type(ARP)
+            .eq(ARP_SADDR_IP, Ipv4Addr::UNSPECIFIED)
+            .accept(),
+        Rule::new("gratuitous ARP").with(is_gratuitous).accept(),
+        Rule::new("ARP request for a local container")
+            .ether_type(ARP)
+            .in_set([ARP_DADDR_IP, ARP_DADDR_IP], LOCAL)
+            .drop(),
     ]
 }
 
 fn announcements() -> Vec<Rule> {
-    let is_dad = [
-        is_message(ICMPV6, SOLICITATION),
-        META_PROTOCOL.is(IPV6),
-        IP6_SADDR.is(Ipv6Addr::UNSPECIFIED),
-    ];
-    // Linux lists the newest group first, so a report with an application's group does not match.
-    let joins = [
-        is_message(ICMPV6, REPORT_V2),
-        MLD_RECORD_TYPE.is(CHANGE_TO_EXCLUDE),
-        MLD_RECORD_GROUP.starts_with(&SOLICITED_NODE),
-    ];
     vec![
-        suppress("gratuitous ARP", is_gratuitous()),
-        suppress("duplicate address detection", is_dad.concat()),
-        suppress(
-            "router solicitation",
-            is_message(ICMPV6, ROUTER_SOLICITATION),
-        ),
-        suppress("joins a solicited-node group", joins.concat()),
+        Rule::new("gratuitous ARP").with(is_gratuitous).drop(),
+        Rule::new("duplicate address detection")
+            .icmpv6_type(SOLICITATION)
+            .meta_protocol(IPV6)
+            .ip_saddr(Ipv6Addr::UNSPECIFIED)
+            .drop(),
+        Rule::new("router solicitation")
+            .icmpv6_type(ROUTER_SOLICITATION)
+            .drop(),
+        // Linux lists the newest group first, so a report with an application's group does not
+        // match.
+        Rule::new("joins a solicited-node group")
+            .icmpv6_type(REPORT_V2)
+            .eq(MLD_RECORD_TYPE, CHANGE_TO_EXCLUDE)
+            .starts_with(MLD_RECORD_GROUP, SOLICITED_NODE)
+            .drop(),
     ]
 }
 
-fn is_gratuitous() -> Vec<Expression> {
-    [
-        ETHER_TYPE.is(ARP),
-        concat([ARP_SADDR_IP, ARP_DADDR_IP], within(LOCAL)),
-    ]
-    .concat()
+fn is_gratuitous(rule: RuleBuilder) -> RuleBuilder {
+    rule.ether_type(ARP)
+        .in_set([ARP_SADDR_IP, ARP_DADDR_IP], LOCAL)
 }

@@ -32,13 +32,13 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use weft_nftables::builder::{IpVersion, accept, from, inside, is, is_dnat};
-use weft_nftables::{Chain, CtKey, Expression, Meta, Rule, state};
+use weft_nftables::field::Field;
+use weft_nftables::{Chain, CtDirection, IpVersion, Rule, state, status};
 use weft_problem::DropReason;
 
-use crate::drops::Blame;
+use crate::drops::{Blame, DropExt as _};
 use crate::names::BridgeName;
-use crate::pipeline::{BRIDGE_BITS, has_mark, marks_of, route_marks_of};
+use crate::pipeline::{MarkExt as _, marks_of, route_marks_of};
 
 /// The name of the chain.
 pub(super) const CHAIN: &str = "inbound";
@@ -80,80 +80,60 @@ impl Inbound {
         }
     }
 
-    /// Matches if this interface of the packet is the bridge.
-    pub(super) fn is_bridge(&self, interface: Meta) -> Vec<Expression> {
-        // Include the trailing NUL, so that the whole name is compared and not a prefix.
-        vec![
-            Expression::Meta(interface),
-            is(&[self.bridge.as_str().as_bytes(), &[0]].concat()),
-        ]
-    }
-
     /// Builds the chain for packets that are forwarded to the bridge from another interface.
     pub(super) fn chain(&self) -> Chain {
         let mut rules = Vec::new();
         if self.has_subnet_clients {
-            rules.push(accept(
-                "to the announcer of a subnet",
-                has_mark(route_marks_of(&self.bridge)),
-            ));
+            rules.push(
+                Rule::new("to the announcer of a subnet")
+                    .mark_prefix(route_marks_of(&self.bridge))
+                    .accept(),
+            );
         }
-        rules.extend(
-            self.ranges
-                .iter()
-                .map(|range| Blame::Destination.drop(DropReason::InboundSpoofed, from(*range))),
-        );
+        for range in &self.ranges {
+            rules.push(
+                Rule::new(DropReason::InboundSpoofed)
+                    .inet_saddr(*range)
+                    .drop_counted(Blame::Destination),
+            );
+        }
         if self.is_gateway {
-            rules.extend(self.ranges.iter().map(|range| {
-                Blame::Destination.drop(DropReason::InboundSpoofed, is_connection_within(*range))
-            }));
+            rules.extend(self.ranges.iter().copied().map(drop_forged_errors));
             rules.extend(self.requested());
         }
-        rules.extend(
-            self.routed
-                .iter()
-                .map(|subnet| accept("from a routed subnet", from(*subnet))),
-        );
-        rules.push(Blame::Destination.drop(DropReason::InboundNotRouted, Vec::new()));
-        Chain { base: None, rules }
+        for subnet in &self.routed {
+            rules.push(
+                Rule::new("from a routed subnet")
+                    .inet_saddr(*subnet)
+                    .accept(),
+            );
+        }
+        rules.push(Rule::new(DropReason::InboundNotRouted).drop_counted(Blame::Destination));
+        Chain::regular(rules)
     }
 
     /// Returns the rules that accept the packets that a container or the administrator has asked
     /// for.
     fn requested(&self) -> [Rule; 4] {
-        let masked = |bits: u32| Expression::Masked(bits.to_ne_bytes().into());
-        let related = vec![
-            Expression::Ct(CtKey::State),
-            masked(state::RELATED),
-            Expression::IsNot(vec![0; 4]),
-        ];
-        let egress = marks_of(&self.bridge).to_ne_bytes();
         [
-            accept("reply", vec![Expression::Ct(CtKey::Direction), is(&[1])]),
-            accept("DNAT", is_dnat()),
-            accept("related to a connection", related),
-            accept(
-                "to the owner of a VIP",
-                vec![
-                    Expression::Meta(Meta::Mark),
-                    masked(BRIDGE_BITS),
-                    is(&egress),
-                ],
-            ),
+            Rule::new("reply").ct_reply().accept(),
+            Rule::new("DNAT").ct_status(status::DNAT).accept(),
+            Rule::new("related to a connection")
+                .ct_state(state::RELATED)
+                .accept(),
+            Rule::new("to the owner of a VIP")
+                .mark_prefix(marks_of(&self.bridge))
+                .accept(),
         ]
     }
 }
 
-/// Matches packets that conntrack attributes to a connection with both ends in `range`.
-fn is_connection_within(range: IpNet) -> Vec<Expression> {
-    let end = |reply| {
-        inside(
-            Expression::CtSource {
-                reply,
-                ipv6: range.addr().is_ipv6(),
-            },
-            range,
-        )
-    };
-    [IpVersion::of(range.addr()).only(), end(false), end(true)].concat()
+/// Returns the rule that drops what conntrack attributes to a connection with both ends in `range`.
+fn drop_forged_errors(range: IpNet) -> Rule {
+    let ip = IpVersion::of(range.addr());
+    Rule::new(DropReason::InboundSpoofed)
+        .nfproto(ip)
+        .eq(Field::ct_saddr(CtDirection::Original, ip), range)
+        .eq(Field::ct_saddr(CtDirection::Reply, ip), range)
+        .drop_counted(Blame::Destination)
 }

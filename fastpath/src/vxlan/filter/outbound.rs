@@ -27,17 +27,13 @@
 use std::net::Ipv4Addr;
 
 use ipnet::IpNet;
-use weft_nftables::builder::{accept, is_dnat, is_original, is_protocol, is_state, rule, to};
-use weft_nftables::field::{IIFNAME, TH_DPORT};
 use weft_nftables::protocol::{TCP, UDP};
-use weft_nftables::{Chain, Element, Expression, Key, Rule, Set, Table, state};
+use weft_nftables::{Chain, Rule, Set, Table, state, status};
 use weft_problem::DropReason;
 
 use super::Inbound;
-use crate::drops::{Blame, drop};
-use crate::pipeline::{
-    self, FROM_OVERLAY, MARK_FROM_OVERLAY, has_mark, is_mark, marks_of, set_mark,
-};
+use crate::drops::{Blame, DropExt as _};
+use crate::pipeline::{self, FROM_OVERLAY, MARK_FROM_OVERLAY, MarkExt as _, marks_of};
 
 const EXIT: &str = "exit";
 /// The sets of [`Hidden::proxied`].
@@ -72,27 +68,30 @@ pub struct Hidden {
 impl Outbound {
     /// Returns the chains that [`exit_rules`] need.
     pub(super) fn chains(&self, inbound: &Inbound) -> Vec<(String, Chain)> {
-        let pass = |why, conditions| rule(why, [conditions, vec![Expression::Return]].concat());
         let mut chains = Vec::new();
-        let mut rules = vec![pass(
-            "of another cluster",
-            IIFNAME.is_not(inbound.bridge.as_str()),
-        )];
+        let mut exit = vec![
+            Rule::new("of another cluster")
+                .iifname_not(inbound.bridge.as_str())
+                .return_(),
+        ];
         if inbound.is_gateway {
             chains.push(("origin".to_owned(), origin()));
-            rules.push(pass("DNAT", is_dnat()));
-            rules.push(pass(
-                "with a VIP as its source",
-                has_mark(marks_of(&inbound.bridge)),
-            ));
+            exit.extend([
+                Rule::new("DNAT").ct_status(status::DNAT).return_(),
+                Rule::new("with a VIP as its source")
+                    .mark_prefix(marks_of(&inbound.bridge))
+                    .return_(),
+            ]);
         }
-        rules.extend(
-            self.exits
-                .iter()
-                .map(|subnet| pass("to a subnet of this host", to(*subnet))),
-        );
-        rules.push(drop(DropReason::NotAnExit, Vec::new()));
-        chains.push((EXIT.to_owned(), Chain { base: None, rules }));
+        for subnet in &self.exits {
+            exit.push(
+                Rule::new("to a subnet of this host")
+                    .inet_daddr(*subnet)
+                    .return_(),
+            );
+        }
+        exit.push(Rule::new(DropReason::NotAnExit).counter().drop());
+        chains.push((EXIT.to_owned(), Chain::regular(exit)));
         chains
     }
 
@@ -101,61 +100,62 @@ impl Outbound {
         if self.hidden.is_none() || !inbound.is_gateway {
             return Vec::new();
         }
-        let closed = |range: &IpNet| {
-            drop(
-                DropReason::NotExposed,
-                [to(*range), IIFNAME.is_not("lo"), is_state(state::NEW)].concat(),
-            )
-        };
-        accept_proxied()
-            .into_iter()
-            .chain(inbound.ranges.iter().map(closed))
-            .collect()
+        let mut rules = Vec::from(accept_proxied());
+        for range in &inbound.ranges {
+            rules.push(
+                Rule::new(DropReason::NotExposed)
+                    .inet_daddr(*range)
+                    .iifname_not("lo")
+                    .ct_state(state::NEW)
+                    .counter()
+                    .drop(),
+            );
+        }
+        rules
     }
 }
 
 fn origin() -> Chain {
-    let tracked = state::NEW | state::ESTABLISHED;
-    let label = [
-        is_mark(MARK_FROM_OVERLAY),
-        is_state(tracked),
-        is_original(),
-        FROM_OVERLAY.set(),
-    ];
-    // A packet without a conntrack entry keeps the mark.
-    let unmark = [
-        is_mark(MARK_FROM_OVERLAY),
-        is_state(tracked | state::RELATED),
-        set_mark(0),
-    ];
-    let rules = vec![
-        rule("from another host", label.concat()),
-        rule("clear the mark", unmark.concat()),
-    ];
-    pipeline::OVERLAY_LABEL.with(rules)
+    pipeline::OVERLAY_LABEL.with(vec![
+        Rule::new("from another host")
+            .mark(MARK_FROM_OVERLAY)
+            .ct_state(state::NEW | state::ESTABLISHED)
+            .ct_original()
+            .ct_label_set(FROM_OVERLAY)
+            .build(),
+        // A packet without a conntrack entry keeps the mark.
+        Rule::new("clear the mark")
+            .mark(MARK_FROM_OVERLAY)
+            .ct_state(state::NEW | state::ESTABLISHED | state::RELATED)
+            .mark_set(0)
+            .build(),
+    ])
 }
 
 /// Returns the rules for packets that are forwarded to a NIC.
 pub(super) fn exit_rules(inbound: &Inbound) -> Vec<Rule> {
-    let check = |conditions| {
-        rule(
-            "from another host",
-            [conditions, vec![Expression::Jump(EXIT.to_owned())]].concat(),
-        )
-    };
-    let mut rules = vec![check(is_mark(MARK_FROM_OVERLAY))];
+    let mut rules = vec![
+        Rule::new("from another host")
+            .mark(MARK_FROM_OVERLAY)
+            .jump(EXIT),
+    ];
     if inbound.is_gateway {
-        rules.push(check([FROM_OVERLAY.is_set(), is_original()].concat()));
+        rules.push(
+            Rule::new("from another host")
+                .ct_label(FROM_OVERLAY)
+                .ct_original()
+                .jump(EXIT),
+        );
     }
     rules
 }
 
 fn accept_proxied() -> [Rule; 2] {
     PROXIED.map(|(protocol, set)| {
-        accept(
-            "for docker-proxy",
-            [is_protocol(protocol), TH_DPORT.within(set)].concat(),
-        )
+        Rule::new("for docker-proxy")
+            .l4proto(protocol)
+            .dport_in(set)
+            .accept()
     })
 }
 
@@ -168,48 +168,47 @@ impl Hidden {
     pub(super) fn sets(&self) -> [(String, Set); 2] {
         PROXIED.map(|(protocol, name)| {
             let ports = self.proxied.iter().filter(|(other, _)| *other == protocol);
-            (
-                name.to_owned(),
-                Set::new(
-                    Key::Port,
-                    ports.map(|(_, port)| Element::Port(*port)).collect(),
-                ),
-            )
+            (name.to_owned(), Set::ports(ports.map(|(_, port)| *port)))
         })
     }
 
     /// Returns the rules for packets from the bridge to this host.
     pub(super) fn rules(&self, inbound: &Inbound) -> Vec<Rule> {
-        let closed = |conditions| Blame::Source.drop(DropReason::NotExposed, conditions);
-        let is_not_local =
-            Expression::DestinationType.is_not(u32::from(libc::RTN_LOCAL).to_ne_bytes());
-        let mut rules = vec![accept(
-            "of another cluster",
-            IIFNAME.is_not(inbound.bridge.as_str()),
-        )];
+        let mut rules = vec![
+            Rule::new("of another cluster")
+                .iifname_not(inbound.bridge.as_str())
+                .accept(),
+        ];
         if inbound.is_gateway {
             // Neighbour discovery is untracked.
             let known = state::ESTABLISHED | state::RELATED | state::UNTRACKED;
-            rules.push(accept("no new connection", is_state(known)));
+            rules.push(Rule::new("no new connection").ct_state(known).accept());
             rules.extend(accept_proxied());
         }
         if let Some(address) = self.name_server {
             let server = IpNet::V4(address.into());
-            rules.push(accept("DNS", [to(server), TH_DPORT.is(DNS_PORT)].concat()));
+            rules.push(Rule::new("DNS").inet_daddr(server).dport(DNS_PORT).accept());
         }
-        rules.push(accept("broadcast or multicast", is_not_local));
-        rules.extend(
-            self.subnets
-                .iter()
-                .map(|subnet| accept("in a routed subnet", to(*subnet))),
+        rules.push(
+            Rule::new("broadcast or multicast")
+                .fib_daddr_not_local()
+                .accept(),
         );
+        for subnet in &self.subnets {
+            rules.push(Rule::new("in a routed subnet").inet_daddr(*subnet).accept());
+        }
+
+        let closed = || Rule::new(DropReason::NotExposed);
         if !self.serves_containers {
-            rules.push(closed(Vec::new()));
+            rules.push(closed().drop_counted(Blame::Source));
             return rules;
         }
-        rules.extend(inbound.ranges.iter().map(|range| closed(to(*range))));
+        // External access includes the addresses of the host's NICs, but not that of its bridge.
+        for range in &inbound.ranges {
+            rules.push(closed().inet_daddr(*range).drop_counted(Blame::Source));
+        }
         if !self.serves_egress {
-            rules.push(closed(FROM_OVERLAY.is_set()));
+            rules.push(closed().ct_label(FROM_OVERLAY).drop_counted(Blame::Source));
         }
         rules
     }

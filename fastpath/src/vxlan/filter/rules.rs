@@ -82,28 +82,23 @@
 //! `forward` too. A container may use port 6783 like any other port. The chain `inbound` is part of
 //! this table, and has no hook of its own, so that these frames pass only this one rule.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use weft_nftables::builder::{
-    IpVersion, accept, destination_port, goto, is, is_protocol, octets, rule, within,
-};
-use weft_nftables::field::{IP_DADDR, IP_SADDR, IP6_NEXTHDR, TH_DPORT, TH_SPORT, VXLAN_FLAGS};
+use weft_nftables::field::{IP_DADDR, IP_SADDR, IP6_NEXTHDR, TH_SPORT, VXLAN_FLAGS};
 use weft_nftables::protocol::{TCP, UDP};
-use weft_nftables::{Chain, Element, Expression, Key, Meta, Rule, Set, Table};
+use weft_nftables::{Chain, IpVersion, Rule, RuleBuilder, Set, Table};
 use weft_problem::DropReason;
 
-use super::{Filter, Hidden, inbound, outbound};
-use crate::drops::{Blame, drop, with_counters};
+use super::{Filter, inbound, outbound};
+use crate::drops::{Blame, DropExt as _, with_counters};
 use crate::names::GROUP;
 use crate::pipeline;
 use crate::vxlan::SOURCE_PORTS;
 
 const MESH_TCP: &str = "mesh_tcp";
 const MESH_UDP: &str = "mesh_udp";
-const SOURCES4: &str = "sources4";
-const SOURCES6: &str = "sources6";
-const SOURCES: [(IpVersion, &str); 2] = [(IpVersion::V4, SOURCES4), (IpVersion::V6, SOURCES6)];
+const MESH_PORTS: [(u8, &str); 2] = [(TCP, MESH_TCP), (UDP, MESH_UDP)];
+const SOURCES: [(IpVersion, &str); 2] = [(IpVersion::V4, "sources4"), (IpVersion::V6, "sources6")];
 /// The chain for packets from containers to this host.
 const CONTAINER: &str = "container";
 /// The chain for forwarded packets that checksum offload could turn into VXLAN.
@@ -125,74 +120,43 @@ const _: () = assert!(
 
 /// Builds the table for a filter.
 pub(super) fn table(filter: &Filter) -> Table {
-    let chains = [
-        ("prerouting", prerouting()),
-        ("input", input(filter)),
-        ("forward", forward(filter)),
-        (CONTAINER, container(filter)),
-        (inbound::CHAIN, filter.inbound.chain()),
-    ];
-    let mut chains = BTreeMap::from(chains.map(|(name, chain)| (name.to_owned(), chain)));
-    chains.extend(filter.outbound.chains(&filter.inbound));
+    let mut table = Table::default();
+    table.add_chain("prerouting", prerouting());
+    table.add_chain("input", input(filter));
+    table.add_chain("forward", forward(filter));
+    table.add_chain(CONTAINER, container(filter));
+    table.add_chain(inbound::CHAIN, filter.inbound.chain());
+    table.chains.extend(filter.outbound.chains(&filter.inbound));
     // In a user namespace, a kernel may refuse the whole table for this chain, even if no rule
     // leads to it.
     if filter.vxlan_port.is_some() {
-        chains.insert(DISGUISED.to_owned(), disguised());
+        table.add_chain(DISGUISED, disguised());
     }
-    with_counters(Table {
-        flags: 0,
-        chains,
-        sets: sets(filter),
-    })
-}
 
-fn sets(filter: &Filter) -> BTreeMap<String, Set> {
-    let ports = |ports: &BTreeSet<u16>| {
-        ports
-            .iter()
-            .copied()
-            .map(Element::Port)
-            .collect::<BTreeSet<_>>()
-    };
-    let [sources4, sources6] = by_family(&filter.sources);
-    let mut udp = ports(&filter.mesh_udp);
-    udp.extend(filter.vxlan_port.map(Element::Port));
-    let sets = [
-        (MESH_TCP, Key::Port, ports(&filter.mesh_tcp)),
-        (MESH_UDP, Key::Port, udp),
-        (SOURCES4, Key::Ipv4, sources4),
-        (SOURCES6, Key::Ipv6, sources6),
-    ];
-    sets.into_iter()
-        .map(|(name, key, elements)| {
-            (
-                name.to_owned(),
-                Set::new(key, elements.into_iter().collect()),
-            )
-        })
-        .chain(filter.outbound.hidden.iter().flat_map(Hidden::sets))
-        .collect()
-}
-
-/// Splits addresses into IPv4 and IPv6 set elements. An IPv4-mapped IPv6 address counts as IPv4.
-fn by_family(addresses: &BTreeSet<IpAddr>) -> [BTreeSet<Element>; 2] {
-    let canonical = addresses.iter().map(IpAddr::to_canonical);
-    let (four, six): (BTreeSet<IpAddr>, BTreeSet<IpAddr>) = canonical.partition(IpAddr::is_ipv4);
-    [four, six].map(|some| some.into_iter().map(Element::Address).collect())
+    let mesh_udp = filter.mesh_udp.iter().copied().chain(filter.vxlan_port);
+    table.add_set(MESH_TCP, Set::ports(filter.mesh_tcp.iter().copied()));
+    table.add_set(MESH_UDP, Set::ports(mesh_udp));
+    // An IPv4-mapped IPv6 address counts as IPv4.
+    let sources: Vec<IpAddr> = filter.sources.iter().map(IpAddr::to_canonical).collect();
+    for (ip, set) in SOURCES {
+        table.add_set(set, Set::addresses(ip, &sources));
+    }
+    if let Some(hidden) = &filter.outbound.hidden {
+        table.sets.extend(hidden.sets());
+    }
+    with_counters(table)
 }
 
 fn prerouting() -> Chain {
     let rules = [IP_DADDR, IP_SADDR].map(|address| {
         // The first match is the cheapest way to end the rule. It is repeated where `nft` can name
         // its field.
-        let is_loopback = address.starts_with(&[127]);
-        let conditions = [
-            is_loopback.clone(),
-            IpVersion::V4.only(),
-            is_loopback,
-            from_ours(),
-        ];
-        Blame::Source.drop(DropReason::LoopbackAddress, conditions.concat())
+        Rule::new(DropReason::LoopbackAddress)
+            .starts_with(address, [127])
+            .nfproto(IpVersion::V4)
+            .starts_with(address, [127])
+            .iifgroup(GROUP)
+            .drop_counted(Blame::Source)
     });
     pipeline::FILTER_PREROUTING.with(rules.into())
 }
@@ -202,15 +166,19 @@ fn input(filter: &Filter) -> Chain {
     if filter.vxlan_port.is_some() {
         rules.extend(from_peers(filter));
     }
-    rules.push(rule(
-        "from a container",
-        [from_ours(), vec![goto(CONTAINER)]].concat(),
-    ));
-    if let Some(number) = filter.vxlan_port {
-        rules.push(drop(
-            DropReason::NotFromPeer,
-            [TH_DPORT.is(number), is_protocol(UDP)].concat(),
-        ));
+    rules.push(
+        Rule::new("from a container")
+            .iifgroup(GROUP)
+            .goto(CONTAINER),
+    );
+    if let Some(port) = filter.vxlan_port {
+        rules.push(
+            Rule::new(DropReason::NotFromPeer)
+                .dport(port)
+                .l4proto(UDP)
+                .counter()
+                .drop(),
+        );
     }
     rules.extend(filter.outbound.nic_rules(&filter.inbound));
     pipeline::FILTER_INPUT.with(rules)
@@ -222,70 +190,78 @@ fn from_peers(filter: &Filter) -> Vec<Rule> {
     let destination = filter.destination.map(|address| address.to_canonical());
     let destination = destination.filter(|address| !address.is_unspecified());
     let mut rules = Vec::new();
-    for (version, sources) in SOURCES {
-        let to_us = match destination {
-            None => Vec::new(),
-            Some(address) if IpVersion::of(address) == version => {
-                vec![version.destination(), is(&octets(address))]
-            }
+    for (ip, sources) in SOURCES {
+        let mut rule = Rule::new("from a peer")
+            .with(has_vxlan_source_port)
+            .iifgroup_not(GROUP)
+            .nfproto(ip);
+        if let Some(address) = destination {
             // If VXLAN is restricted to one local address, accept none over the other IP version.
-            Some(_) => continue,
-        };
-        let from_peer = vec![version.source(), within(sources)];
-        rules.push(accept(
-            "from a peer",
-            [
-                source_port(),
-                not_ours(),
-                version.only(),
-                to_us,
-                has_high_ttl(version),
-                from_peer,
-            ]
-            .concat(),
-        ));
+            if IpVersion::of(address) != ip {
+                continue;
+            }
+            rule = rule.ip_daddr(address);
+        }
+        rules.push(
+            rule.with(has_high_ttl(ip))
+                .ip_saddr_in(ip, sources)
+                .accept(),
+        );
     }
     rules
 }
 
 fn container(filter: &Filter) -> Chain {
-    let mut rules = vec![
-        Blame::Source.drop(DropReason::MeshPort, port(TCP, within(MESH_TCP))),
-        Blame::Source.drop(DropReason::MeshPort, port(UDP, within(MESH_UDP))),
-    ];
+    let mut rules = Vec::new();
+    for (protocol, ports) in MESH_PORTS {
+        rules.push(
+            Rule::new(DropReason::MeshPort)
+                .l4proto(protocol)
+                .dport_in(ports)
+                .drop_counted(Blame::Source),
+        );
+    }
     if let Some(hidden) = &filter.outbound.hidden {
         rules.extend(hidden.rules(&filter.inbound));
     }
-    Chain { base: None, rules }
+    Chain::regular(rules)
 }
 
 fn forward(filter: &Filter) -> Chain {
-    let to_ours = vec![Expression::Meta(Meta::GroupOut), is(&GROUP.to_ne_bytes())];
-    let is_bridge = |interface| filter.inbound.is_bridge(interface);
+    let bridge = filter.inbound.bridge.as_str();
     let mut rules = vec![
-        accept(
-            "between containers",
-            [to_ours.clone(), is_bridge(Meta::InterfaceIn)].concat(),
-        ),
-        rule(
-            "into the bridge",
-            [is_bridge(Meta::InterfaceOut), vec![goto(inbound::CHAIN)]].concat(),
-        ),
-        accept("to another Weft bridge", to_ours),
+        Rule::new("between containers")
+            .oifgroup(GROUP)
+            .iifname(bridge)
+            .accept(),
+        Rule::new("into the bridge")
+            .oifname(bridge)
+            .goto(inbound::CHAIN),
+        Rule::new("to another Weft bridge").oifgroup(GROUP).accept(),
     ];
-    if let Some(number) = filter.vxlan_port {
-        let vxlan = [port(UDP, is(&number.to_be_bytes())), source_port()].concat();
-        for (version, sources) in SOURCES {
-            let stranger = vec![version.source(), Expression::NotIn(sources.to_owned())];
-            rules.push(drop(
-                DropReason::ForwardedVxlan,
-                [vxlan.clone(), version.only(), stranger].concat(),
-            ));
+    if let Some(port) = filter.vxlan_port {
+        for (ip, sources) in SOURCES {
+            rules.push(
+                Rule::new(DropReason::ForwardedVxlan)
+                    .l4proto(UDP)
+                    .dport(port)
+                    .with(has_vxlan_source_port)
+                    .nfproto(ip)
+                    .ip_saddr_not_in(ip, sources)
+                    .counter()
+                    .drop(),
+            );
         }
     }
-    let why = DropReason::RemoteMeshPort;
-    rules.push(Blame::Source.drop(why, [from_ours(), port(TCP, within(MESH_TCP))].concat()));
-    rules.push(Blame::Source.drop(why, [from_ours(), port(UDP, within(MESH_UDP))].concat()));
+    for (protocol, ports) in MESH_PORTS {
+        rules.push(
+            Rule::new(DropReason::RemoteMeshPort)
+                .iifgroup(GROUP)
+                .l4proto(protocol)
+                .dport_in(ports)
+                .drop_counted(Blame::Source),
+        );
+    }
     rules.extend(outbound::exit_rules(&filter.inbound));
     if filter.vxlan_port.is_some() {
         rules.extend(like_vxlan());
@@ -296,63 +272,48 @@ fn forward(filter: &Filter) -> Chain {
 /// Returns the rules that find the packets which could become VXLAN, whatever their protocol and
 /// ports.
 fn like_vxlan() -> Vec<Rule> {
-    let flags = [VXLAN_FLAGS.is([8, 0, 0, 0]), vec![goto(DISGUISED)]].concat();
-    let mut rules = vec![rule("like VXLAN", flags)];
+    // VXLAN sets only the flag that declares its VNI valid (RFC 7348).
+    let mut rules = vec![
+        Rule::new("like VXLAN")
+            .eq(VXLAN_FLAGS, [8, 0, 0, 0])
+            .goto(DISGUISED),
+    ];
     for next in EXTENSION_HEADERS {
-        let is_next = vec![IP6_NEXTHDR, is(&[next]), goto(DISGUISED)];
-        rules.push(rule(
-            "extension header",
-            [IpVersion::V6.only(), is_next].concat(),
-        ));
+        rules.push(
+            Rule::new("extension header")
+                .nfproto(IpVersion::V6)
+                .eq(IP6_NEXTHDR, next)
+                .goto(DISGUISED),
+        );
     }
     rules
 }
 
 fn disguised() -> Chain {
     let mut rules = Vec::new();
-    for (version, sources) in SOURCES {
-        let from_peer = vec![version.source(), within(sources)];
-        rules.push(accept(
-            "from a peer",
-            [not_ours(), version.only(), from_peer].concat(),
-        ));
-        let lower = version.ttl().set(LOW_TTL);
-        rules.push(rule(
-            "not VXLAN of this host",
-            [version.only(), has_high_ttl(version), lower].concat(),
-        ));
+    for (ip, sources) in SOURCES {
+        rules.extend([
+            Rule::new("from a peer")
+                .iifgroup_not(GROUP)
+                .nfproto(ip)
+                .ip_saddr_in(ip, sources)
+                .accept(),
+            Rule::new("not VXLAN of this host")
+                .nfproto(ip)
+                .with(has_high_ttl(ip))
+                .set(ip.ttl(), LOW_TTL)
+                .build(),
+        ]);
     }
-    Chain { base: None, rules }
+    Chain::regular(rules)
 }
 
 /// Matches packets whose TTL or hop limit is above [`LOW_TTL`].
-fn has_high_ttl(version: IpVersion) -> Vec<Expression> {
-    vec![
-        version.ttl(),
-        Expression::Masked(vec![!LOW_TTL]),
-        Expression::IsNot(vec![0]),
-    ]
+fn has_high_ttl(ip: IpVersion) -> impl Fn(RuleBuilder) -> RuleBuilder {
+    move |rule| rule.bits_ne(ip.ttl(), !LOW_TTL, 0)
 }
 
 /// Matches packets from the source ports of VXLAN devices.
-fn source_port() -> Vec<Expression> {
-    TH_SPORT.has_bits(SOURCE_MASK, SOURCE_BITS)
-}
-
-/// Matches packets that arrive on one of our interfaces.
-fn from_ours() -> Vec<Expression> {
-    vec![Expression::Meta(Meta::GroupIn), is(&GROUP.to_ne_bytes())]
-}
-
-/// Matches packets that arrive on any other interface.
-fn not_ours() -> Vec<Expression> {
-    vec![
-        Expression::Meta(Meta::GroupIn),
-        Expression::IsNot(GROUP.to_ne_bytes().to_vec()),
-    ]
-}
-
-/// Matches packets of this protocol whose destination port meets `condition`.
-fn port(protocol: u8, condition: Expression) -> Vec<Expression> {
-    [is_protocol(protocol), vec![destination_port(), condition]].concat()
+fn has_vxlan_source_port(rule: RuleBuilder) -> RuleBuilder {
+    rule.bits_eq(TH_SPORT, SOURCE_MASK, SOURCE_BITS)
 }
