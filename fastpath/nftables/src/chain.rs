@@ -6,7 +6,7 @@ use std::io;
 use crate::decode;
 use crate::encode::{self, Batch};
 use crate::error::Error;
-use crate::io::socket::Socket;
+use crate::io::socket::{DUMP_ATTEMPTS, Rejection, Socket};
 use crate::table::{Rule, TableId};
 use crate::uapi::{
     NFT_MSG_GETCHAIN, NFT_MSG_GETRULE, NFTA_CHAIN_NAME, NFTA_CHAIN_TABLE, NFTA_RULE_CHAIN,
@@ -14,9 +14,6 @@ use crate::uapi::{
 };
 use crate::wire::Attributes;
 
-/// The maximum number of attempts to dump a chain while concurrent changes keep interrupting the
-/// dump.
-const ATTEMPTS: usize = 16;
 /// The errnos that indicate a kernel without nf_tables or nfnetlink.
 const ABSENT: [i32; 4] = [
     libc::EINVAL,
@@ -62,20 +59,16 @@ impl ForeignChain {
     /// # Errors
     /// The kernel rejects the request, or concurrent changes interrupt every dump.
     pub fn read(&self) -> Result<Option<FoundChain>, Error> {
-        for _ in 0..ATTEMPTS {
-            match self.read_once() {
-                Err(error) if error.raw_os_error() == Some(libc::EINTR) => {}
+        for _ in 0..DUMP_ATTEMPTS {
+            let error = match self.read_once() {
+                Ok(chain) => return Ok(chain),
+                Err(error) => error,
+            };
+            match error.raw_os_error() {
+                Some(libc::EINTR) => {}
                 // A kernel without nf_tables has no such chain.
-                Err(error)
-                    if error
-                        .raw_os_error()
-                        .is_some_and(|errno| ABSENT.contains(&errno)) =>
-                {
-                    return Ok(None);
-                }
-                read => {
-                    return read.map_err(|error| Error::new(&self.table_id, "", "read", &error));
-                }
+                Some(errno) if ABSENT.contains(&errno) => return Ok(None),
+                _ => return Err(Error::new(&self.table_id, "", "read", &error)),
             }
         }
         let cause = io::Error::other("concurrent ruleset changes interrupted every dump");
@@ -109,11 +102,11 @@ impl ForeignChain {
             let Some((name, rule)) = decode::rule(found, table) else {
                 return;
             };
-            chain.rules.extend(
-                decode::handle(found)
-                    .filter(|_| name == self.chain)
-                    .map(|handle| (handle, rule)),
-            );
+            if name == self.chain
+                && let Some(handle) = decode::handle(found)
+            {
+                chain.rules.push((handle, rule));
+            }
         })?;
         Ok(Some(chain))
     }
@@ -127,13 +120,13 @@ impl ForeignChain {
     pub fn write(&self, remove: &[u64], insert: &[Rule], before: Option<u64>) -> Result<(), Error> {
         let socket = self.socket.as_ref().map_err(Clone::clone)?;
         let mut batch = Batch::new(&self.table_id);
-        remove
-            .iter()
-            .for_each(|handle| batch.delete_rule(self.chain, *handle));
-        insert
-            .iter()
-            .for_each(|rule| batch.insert_rule(self.chain, rule, before));
-        let rejected = |rejection: crate::io::socket::Rejection| {
+        for handle in remove {
+            batch.delete_rule(self.chain, *handle);
+        }
+        for rule in insert {
+            batch.insert_rule(self.chain, rule, before);
+        }
+        let rejected = |rejection: Rejection| {
             Error::new(&self.table_id, &rejection.label, "write", &rejection.error)
         };
         socket.transact(batch).map_err(rejected)

@@ -43,7 +43,7 @@ pub enum TableChange {
     },
     /// Removes elements from a set.
     Remove {
-        /// The table's display name, for logs and errors.
+        /// The name of the table in messages.
         what: &'static str,
         /// The set.
         set: String,
@@ -133,7 +133,9 @@ impl fmt::Display for TableChange {
 /// with the base chains. The first `ct` expression enables conntrack, and the base chains must see
 /// the first tracked packet of a connection to know which side initiated it.
 pub(crate) fn transactions(changes: &[TableChange]) -> [Vec<TableChange>; 3] {
-    let [mut before, mut now, mut after] = <[Vec<TableChange>; 3]>::default();
+    let mut before = Vec::new();
+    let mut now = Vec::new();
+    let mut after = Vec::new();
     for change in changes.iter().cloned() {
         match change {
             TableChange::Create {
@@ -141,13 +143,13 @@ pub(crate) fn transactions(changes: &[TableChange]) -> [Vec<TableChange>; 3] {
                 mut table,
                 summary,
             } => {
-                // Maps and other chains may jump to a regular chain, so only its rules wait.
                 let late = table.chains.extract_if(.., |_, chain| chain.takes_effect());
-                let (emptied, chains): (BTreeMap<_, _>, _) =
+                let (regular, hooked): (BTreeMap<_, _>, _) =
                     late.partition(|(_, chain)| chain.base.is_none());
-                table
-                    .chains
-                    .extend(emptied.keys().map(|name| (name.clone(), Chain::default())));
+                // Maps and other chains may jump to a regular chain, so only its rules wait.
+                for name in regular.keys() {
+                    table.add_chain(name, Chain::default());
+                }
                 before.push(TableChange::Create {
                     what,
                     table,
@@ -155,13 +157,13 @@ pub(crate) fn transactions(changes: &[TableChange]) -> [Vec<TableChange>; 3] {
                 });
                 now.push(TableChange::Extend {
                     what,
-                    chains,
+                    chains: hooked,
                     sets: BTreeMap::new(),
                 });
-                if !emptied.is_empty() {
+                if !regular.is_empty() {
                     now.push(TableChange::Rewrite {
                         what,
-                        chains: emptied,
+                        chains: regular,
                     });
                 }
             }

@@ -11,7 +11,7 @@ use crate::decode::{self, address};
 use crate::hook::Hook;
 use crate::io::socket::Socket;
 use crate::ip_version::IpVersion;
-use crate::uapi::{NFT_MSG_GETCHAIN, NFTA_CHAIN_TABLE};
+use crate::uapi::{NFPROTO_UNSPEC, NFT_MSG_GETCHAIN, NFTA_CHAIN_TABLE};
 use crate::wire::{attribute, text};
 
 /// Constants from `linux/netfilter/nfnetlink_conntrack.h`.
@@ -29,8 +29,6 @@ const CTA_PROTO_NUM: u16 = 1;
 /// port.
 const SOURCE: [u16; 3] = [1, 3, 2];
 const DESTINATION: [u16; 3] = [2, 4, 3];
-/// `NFPROTO_UNSPEC`.
-const ALL_FAMILIES: u8 = 0;
 
 /// A conntrack entry. The ports are 0 for protocols without ports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,10 +47,8 @@ pub struct Flow {
 
 impl Flow {
     fn decode(entry: &[u8]) -> Option<Self> {
-        let (original, reply) = (
-            attribute(entry, CTA_TUPLE_ORIG)?,
-            attribute(entry, CTA_TUPLE_REPLY)?,
-        );
+        let original = attribute(entry, CTA_TUPLE_ORIG)?;
+        let reply = attribute(entry, CTA_TUPLE_REPLY)?;
         Some(Self {
             protocol: *attribute(attribute(original, CTA_TUPLE_PROTO)?, CTA_PROTO_NUM)?.first()?,
             client: end(original, SOURCE)?,
@@ -63,6 +59,7 @@ impl Flow {
     }
 }
 
+/// Decodes the [`SOURCE`] or the [`DESTINATION`] of a tuple.
 fn end(tuple: &[u8], [ipv4, ipv6, port]: [u16; 3]) -> Option<SocketAddr> {
     let addresses = attribute(tuple, CTA_TUPLE_IP)?;
     let address = address(attribute(addresses, ipv4).or_else(|| attribute(addresses, ipv6))?)?;
@@ -80,6 +77,7 @@ pub struct Conntrack {
     /// entries can be deleted while the dump is running, without buffering it.
     ipv4: Socket,
     ipv6: Socket,
+    /// An nf_tables socket, for [`Self::others_translate`].
     chains: Socket,
 }
 
@@ -92,10 +90,10 @@ impl Conntrack {
     pub fn open() -> io::Result<Self> {
         let open = |family| Socket::open_subsystem(NFNL_SUBSYS_CTNETLINK, family);
         Ok(Self {
-            entries: open(ALL_FAMILIES)?,
+            entries: open(NFPROTO_UNSPEC)?,
             ipv4: open(IpVersion::V4.family())?,
             ipv6: open(IpVersion::V6.family())?,
-            chains: Socket::open(ALL_FAMILIES)?,
+            chains: Socket::open(NFPROTO_UNSPEC)?,
         })
     }
 
@@ -106,28 +104,25 @@ impl Conntrack {
     /// The kernel lacks `nf_conntrack_netlink` or rejects a request. Some entries may already have
     /// been deleted.
     pub fn delete(&self, is_stale: impl Fn(&Flow) -> bool) -> io::Result<usize> {
-        let (mut deleted, mut failure) = (0, None);
-        self.entries.dump(
-            IPCTNL_MSG_CT_GET,
-            |_| {},
-            |entry| {
-                let Some(flow) = Flow::decode(entry).filter(&is_stale) else {
-                    return;
-                };
-                match delete(
-                    if flow.client.is_ipv4() {
-                        &self.ipv4
-                    } else {
-                        &self.ipv6
-                    },
-                    entry,
-                ) {
-                    Ok(()) => deleted += 1,
-                    Err(error) if error.kind() == io::ErrorKind::NotFound => {} // It has just expired.
-                    Err(error) => failure = Some(error),
-                }
-            },
-        )?;
+        let mut deleted = 0;
+        let mut failure = None;
+        let delete_if_stale = |entry: &[u8]| {
+            let Some(flow) = Flow::decode(entry).filter(&is_stale) else {
+                return;
+            };
+            let socket = match flow.client {
+                SocketAddr::V4(_) => &self.ipv4,
+                SocketAddr::V6(_) => &self.ipv6,
+            };
+            match delete(socket, entry) {
+                Ok(()) => deleted += 1,
+                // The entry has just expired.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => failure = Some(error),
+            }
+        };
+        self.entries
+            .dump(IPCTNL_MSG_CT_GET, |_| {}, delete_if_stale)?;
         failure.map_or(Ok(deleted), Err)
     }
 

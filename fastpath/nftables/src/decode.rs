@@ -4,12 +4,11 @@
 //! would not produce (for example, with a different register or operator) decodes as `Other`, so
 //! the rule differs from any desired rule.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr};
 
 use crate::elements::Elements;
 use crate::encode::{MILLISECONDS, ct_key, known_states, meta_key, payload_base, register};
-use crate::ip_version::IpVersion;
-use crate::keys::{element, key};
+use crate::keys::{self, element};
 use crate::nat::{self, NatMap, Translation};
 use crate::table::{
     Base, Bound, Chain, Count, CtKey, Element, Expression, Header, Key, Limit, Meta, Rule, Set,
@@ -35,7 +34,9 @@ pub(crate) fn table(message: &[u8]) -> u32 {
 
 /// Decodes a chain's name and hook, without its rules. `None` if it belongs to another table.
 pub(crate) fn chain(message: &[u8], table: &str) -> Option<(String, Chain)> {
-    of(message, NFTA_CHAIN_TABLE, table)?;
+    if text(message, NFTA_CHAIN_TABLE)? != table {
+        return None;
+    }
     let base = attribute(message, NFTA_CHAIN_HOOK).map(|hook| Base {
         kind: text(message, NFTA_CHAIN_TYPE).unwrap_or_default(),
         hook: number(hook, NFTA_HOOK_HOOKNUM).unwrap_or(u32::MAX),
@@ -45,18 +46,16 @@ pub(crate) fn chain(message: &[u8], table: &str) -> Option<(String, Chain)> {
             .cast_signed(),
         accepts: number(message, NFTA_CHAIN_POLICY) == Some(NF_ACCEPT),
     });
-    Some((
-        text(message, NFTA_CHAIN_NAME)?,
-        Chain {
-            base,
-            rules: Vec::new(),
-        },
-    ))
+    let name = text(message, NFTA_CHAIN_NAME)?;
+    let rules = Vec::new();
+    Some((name, Chain { base, rules }))
 }
 
 /// Decodes a rule into its chain's name and the rule. `None` if it belongs to another table.
 pub(crate) fn rule(message: &[u8], table: &str) -> Option<(String, Rule)> {
-    of(message, NFTA_RULE_TABLE, table)?;
+    if text(message, NFTA_RULE_TABLE)? != table {
+        return None;
+    }
     let list = attribute(message, NFTA_RULE_EXPRESSIONS).unwrap_or_default();
     let parts = || {
         attributes(list)
@@ -79,15 +78,11 @@ pub(crate) fn rule(message: &[u8], table: &str) -> Option<(String, Rule)> {
 
 /// Decodes only the chain, the comment and the counter of a rule. `None` if it has no counter.
 pub(crate) fn rule_counter(message: &[u8]) -> Option<((String, String), Count)> {
-    let count =
-        attributes(attribute(message, NFTA_RULE_EXPRESSIONS)?).find_map(|(_, part)| count(part))?;
-    Some((
-        (
-            text(message, NFTA_RULE_CHAIN)?,
-            comment(message).unwrap_or_default(),
-        ),
-        count,
-    ))
+    let expressions = attribute(message, NFTA_RULE_EXPRESSIONS)?;
+    let count = attributes(expressions).find_map(|(_, part)| count(part))?;
+    let chain = text(message, NFTA_RULE_CHAIN)?;
+    let comment = comment(message).unwrap_or_default();
+    Some(((chain, comment), count))
 }
 
 /// Decodes the kernel-assigned handle of a rule.
@@ -98,47 +93,10 @@ pub(crate) fn handle(message: &[u8]) -> Option<u64> {
 /// Decodes a set's name and definition, without its elements. `None` if it belongs to another
 /// table.
 pub(crate) fn set(message: &[u8], table: &str) -> Option<(String, Set)> {
-    of(message, NFTA_SET_TABLE, table)?;
-    let found = (
-        number(message, NFTA_SET_KEY_TYPE),
-        number(message, NFTA_SET_KEY_LEN),
-    );
-    let pairs = [
-        Key::Ipv4Pair,
-        Key::Ipv6Pair,
-        Key::InterfaceMac,
-        Key::InterfaceIpv4,
-        Key::InterfaceIpv6,
-    ];
-    let single = [
-        Key::Ipv4,
-        Key::Ipv6,
-        Key::Interface,
-        Key::Port,
-        Key::Protocol,
-        Key::Mark,
-        Key::Mac,
-    ];
-    let known = single.into_iter().chain(pairs).chain([
-        Key::Ipv4Mac,
-        Key::InterfaceMacIpv4,
-        Key::InterfaceMark,
-    ]);
-    let known = known
-        .chain(IpVersion::ALL.map(Key::Connection))
-        .chain(IpVersion::ALL.map(Key::AddressMark));
-    let known = known.chain([
-        Key::NdpTarget,
-        Key::InterfaceNdpTarget,
-        Key::InterfaceNdpMac,
-    ]);
-    let is = |candidate: &Key| {
-        key(*candidate).is_some_and(|(kind, length, _)| found == (Some(kind), Some(length)))
-    };
-    let key = NatMap::decode(message)
-        .map(Key::Nat)
-        .or_else(|| known.into_iter().find(is))
-        .unwrap_or(Key::Other);
+    if text(message, NFTA_SET_TABLE)? != table {
+        return None;
+    }
+    let key = set_key(message).unwrap_or(Key::Other);
     let flags = number(message, NFTA_SET_FLAGS).unwrap_or_default();
     let timeout = long(message, NFTA_SET_TIMEOUT).unwrap_or_default() / MILLISECONDS;
     let size = attribute(message, NFTA_SET_DESC).and_then(|desc| number(desc, NFTA_SET_DESC_SIZE));
@@ -152,21 +110,33 @@ pub(crate) fn set(message: &[u8], table: &str) -> Option<(String, Set)> {
     Some((text(message, NFTA_SET_NAME)?, set))
 }
 
+/// Recognises the key of a set by its datatype and length.
+fn set_key(message: &[u8]) -> Option<Key> {
+    if let Some(map) = NatMap::decode(message) {
+        return Some(Key::Nat(map));
+    }
+    let datatype = number(message, NFTA_SET_KEY_TYPE)?;
+    let length = number(message, NFTA_SET_KEY_LEN)?;
+    keys::KNOWN.into_iter().find(|key| {
+        keys::layout(*key).is_some_and(|known| known.datatype == datatype && known.length == length)
+    })
+}
+
 /// Decodes the elements in one message of a set dump.
 pub(crate) fn elements(message: &[u8], key: Key, flags: u32) -> impl Iterator<Item = Element> {
     let list = attribute(message, NFTA_SET_ELEM_LIST_ELEMENTS).unwrap_or_default();
     attributes(list).filter_map(move |(_, found)| {
         let bytes = attribute(attribute(found, NFTA_SET_ELEM_KEY)?, NFTA_DATA_VALUE)?;
-        Some(match flags & (NFT_SET_MAP | NFT_SET_INTERVAL) {
-            0 => element(bytes, key),
-            NFT_SET_MAP if key == Key::Ipv4Mac => {
-                next_mac(found, bytes).unwrap_or_else(|| Element::Other(bytes.to_vec()))
+        let known = match flags & (NFT_SET_MAP | NFT_SET_INTERVAL) {
+            0 => Some(element(bytes, key)),
+            NFT_SET_MAP if key == Key::Ipv4Mac => next_mac(found, bytes),
+            NFT_SET_MAP if matches!(key, Key::Nat(_)) => {
+                Translation::decode(found, bytes).map(Element::Translation)
             }
-            NFT_SET_MAP if matches!(key, Key::Nat(_)) => Translation::decode(found, bytes)
-                .map_or_else(|| Element::Other(bytes.to_vec()), Element::Translation),
-            NFT_SET_MAP => chain_of(found, bytes).unwrap_or_else(|| Element::Other(bytes.to_vec())),
-            _ => bound(found, bytes).unwrap_or_else(|| Element::Other(bytes.to_vec())),
-        })
+            NFT_SET_MAP => chain_of(found, bytes),
+            _ => bound(found, bytes),
+        };
+        Some(known.unwrap_or_else(|| Element::Other(bytes.to_vec())))
     })
 }
 
@@ -206,6 +176,7 @@ fn bound(found: &[u8], bytes: &[u8]) -> Option<Element> {
     let ends =
         number(found, NFTA_SET_ELEM_FLAGS).unwrap_or_default() & NFT_SET_ELEM_INTERVAL_END != 0;
     let bound = if ends { Bound::End } else { Bound::Begin };
+    // Only a port has two bytes.
     Some(match bytes.try_into() {
         Ok(port) => Element::PortBound(u16::from_be_bytes(port), bound),
         Err(_) => Element::Bound(address(bytes)?, bound),
@@ -213,16 +184,9 @@ fn bound(found: &[u8], bytes: &[u8]) -> Option<Element> {
 }
 
 pub(crate) fn address(bytes: &[u8]) -> Option<IpAddr> {
-    match bytes.len() {
-        4 => bytes
-            .try_into()
-            .ok()
-            .map(|octets: [u8; 4]| IpAddr::V4(Ipv4Addr::from(octets))),
-        16 => bytes
-            .try_into()
-            .ok()
-            .map(|octets: [u8; 16]| IpAddr::V6(Ipv6Addr::from(octets))),
-        _ => None,
+    match <[u8; 4]>::try_from(bytes) {
+        Ok(ipv4) => Some(ipv4.into()),
+        Err(_) => <[u8; 16]>::try_from(bytes).ok().map(IpAddr::from),
     }
 }
 
@@ -235,11 +199,9 @@ fn expression(part: &[u8]) -> Expression {
             .or_else(|| concat_mark(data)),
         "numgen" => round_robin(data),
         "payload" => payload(data).or_else(|| write(data)),
-        "fwd" => (number(data, NFTA_FWD_SREG_DEV) == Some(NFT_REG_1)
-            && attributes(data).count() == 1)
-            .then_some(Expression::Fwd),
+        "fwd" => fwd(data),
         "hash" => ifindex(data),
-        "fib" => address_kind(data),
+        "fib" => address_type(data),
         "nat" => nat::decode(data),
         "ct" => ct(data).or_else(|| ct_address(data)),
         "bitwise" => mask(data),
@@ -293,6 +255,12 @@ fn concat_mark(data: &[u8]) -> Option<Expression> {
         .map(Expression::ConcatMark)
 }
 
+fn fwd(data: &[u8]) -> Option<Expression> {
+    let has_only_device = attributes(data).count() == 1;
+    (number(data, NFTA_FWD_SREG_DEV)? == NFT_REG_1 && has_only_device).then_some(Expression::Fwd)
+}
+
+/// Decodes a hash modulo 1, which is a constant: see [`Expression::Ifindex`].
 fn ifindex(data: &[u8]) -> Option<Expression> {
     let found = (
         number(data, NFTA_HASH_DREG)?,
@@ -311,7 +279,7 @@ fn round_robin(data: &[u8]) -> Option<Expression> {
 }
 
 /// Decodes the base header, offset and length of a `payload` expression.
-fn part_of(data: &[u8]) -> Option<(Header, u32, u32)> {
+fn payload_position(data: &[u8]) -> Option<(Header, u32, u32)> {
     let base = number(data, NFTA_PAYLOAD_BASE)?;
     let known = [Header::Link, Header::Network, Header::Transport];
     let header = known
@@ -327,14 +295,16 @@ fn part_of(data: &[u8]) -> Option<(Header, u32, u32)> {
 /// Decodes a `payload` expression that writes the TTL, or that writes to the packet without
 /// updating checksums.
 fn write(data: &[u8]) -> Option<Expression> {
-    number(data, NFTA_PAYLOAD_SREG).filter(|register| *register == NFT_REG_1)?;
+    if number(data, NFTA_PAYLOAD_SREG)? != NFT_REG_1 {
+        return None;
+    }
     let checksum = [
         NFTA_PAYLOAD_CSUM_TYPE,
         NFTA_PAYLOAD_CSUM_OFFSET,
         NFTA_PAYLOAD_CSUM_FLAGS,
     ]
     .map(|kind| number(data, kind).unwrap_or_default());
-    match (part_of(data)?, checksum) {
+    match (payload_position(data)?, checksum) {
         ((header, offset, length), [0, _, 0]) => Some(Expression::Write {
             header,
             offset,
@@ -349,7 +319,8 @@ fn write(data: &[u8]) -> Option<Expression> {
 
 fn payload(data: &[u8]) -> Option<Expression> {
     let found = number(data, NFTA_PAYLOAD_DREG)?;
-    let (header, offset, length) = part_of(data)?;
+    let (header, offset, length) = payload_position(data)?;
+    // The registers hold 64 bytes, and a field can begin at every fourth.
     match (0..64).step_by(4).find(|at| register(*at) == found)? {
         0 => Some(Expression::Payload {
             header,
@@ -365,7 +336,7 @@ fn payload(data: &[u8]) -> Option<Expression> {
     }
 }
 
-fn address_kind(data: &[u8]) -> Option<Expression> {
+fn address_type(data: &[u8]) -> Option<Expression> {
     let found = (
         number(data, NFTA_FIB_DREG)?,
         number(data, NFTA_FIB_RESULT)?,
@@ -493,22 +464,32 @@ fn dynamic(data: &[u8]) -> Option<Expression> {
             Some(Expression::CountIn(set))
         }
         (NFT_DYNSET_OP_UPDATE, Some(inner)) if plain => {
-            Some(Expression::OverRate(set, above(inner)?))
+            Some(Expression::OverRate(set, rate_over(inner)?))
         }
         _ => None,
     }
 }
 
-fn connections(part: &[u8]) -> Option<u32> {
-    let data = attribute(part, NFTA_EXPR_DATA)
-        .filter(|_| text(part, NFTA_EXPR_NAME).as_deref() == Some("connlimit"))?;
-    number(data, NFTA_CONNLIMIT_COUNT)
-        .filter(|_| number(data, NFTA_CONNLIMIT_FLAGS) == Some(NFT_CONNLIMIT_F_INV))
+/// Returns the attributes of an expression, if it has this name.
+fn data_of<'a>(part: &'a [u8], name: &str) -> Option<&'a [u8]> {
+    if text(part, NFTA_EXPR_NAME)? != name {
+        return None;
+    }
+    attribute(part, NFTA_EXPR_DATA)
 }
 
-fn above(part: &[u8]) -> Option<Limit> {
-    let data = attribute(part, NFTA_EXPR_DATA)
-        .filter(|_| text(part, NFTA_EXPR_NAME).as_deref() == Some("limit"))?;
+/// Decodes `ct count over <count>`.
+fn connections(part: &[u8]) -> Option<u32> {
+    let data = data_of(part, "connlimit")?;
+    if number(data, NFTA_CONNLIMIT_FLAGS)? != NFT_CONNLIMIT_F_INV {
+        return None;
+    }
+    number(data, NFTA_CONNLIMIT_COUNT)
+}
+
+/// Decodes `limit rate over <limit>`.
+fn rate_over(part: &[u8]) -> Option<Limit> {
+    let data = data_of(part, "limit")?;
     let kind = (
         number(data, NFTA_LIMIT_TYPE)?,
         number(data, NFTA_LIMIT_FLAGS)?,
@@ -537,7 +518,9 @@ fn verdict(data: &[u8]) -> Option<Expression> {
 }
 
 fn count(part: &[u8]) -> Option<Count> {
-    (attribute(part, NFTA_EXPR_NAME)? == b"counter\0").then_some(())?;
+    if attribute(part, NFTA_EXPR_NAME)? != b"counter\0" {
+        return None;
+    }
     let data = attribute(part, NFTA_EXPR_DATA)?;
     Some(Count {
         packets: long(data, NFTA_COUNTER_PACKETS)?,
@@ -545,6 +528,7 @@ fn count(part: &[u8]) -> Option<Count> {
     })
 }
 
+/// Finds the comment in the userdata of a rule, which is a list of TLVs.
 fn comment(message: &[u8]) -> Option<String> {
     let mut userdata = attribute(message, NFTA_RULE_USERDATA).unwrap_or_default();
     while let [kind, length, rest @ ..] = userdata {
@@ -562,12 +546,9 @@ fn comment(message: &[u8]) -> Option<String> {
 /// Decodes an xtables `comment` match. Our rule comments take this form after
 /// `iptables-save | iptables-restore`.
 fn iptables_comment(part: &[u8]) -> Option<String> {
-    let data =
-        (text(part, NFTA_EXPR_NAME)? == "match").then(|| attribute(part, NFTA_EXPR_DATA))??;
-    (text(data, NFTA_MATCH_NAME)? == "comment")
-        .then(|| attribute(data, NFTA_MATCH_INFO).map(until_zero))?
-}
-
-fn of(message: &[u8], kind: u16, table: &str) -> Option<()> {
-    (text(message, kind)? == table).then_some(())
+    let data = data_of(part, "match")?;
+    if text(data, NFTA_MATCH_NAME)? != "comment" {
+        return None;
+    }
+    text(data, NFTA_MATCH_INFO)
 }

@@ -116,7 +116,10 @@ fn locate(address: IpAddr) -> (IpAddr, u128) {
 /// Returns the addresses in a bitmap.
 fn expand(first: IpAddr, mut bitmap: u128) -> impl Iterator<Item = Element> {
     std::iter::from_fn(move || {
-        let offset = (bitmap != 0).then(|| bitmap.trailing_zeros())?;
+        if bitmap == 0 {
+            return None;
+        }
+        let offset = bitmap.trailing_zeros();
         bitmap ^= 1 << offset;
         Some(Element::Address(match first {
             IpAddr::V4(first) => Ipv4Addr::from_bits(first.to_bits() + offset).into(),
@@ -127,9 +130,9 @@ fn expand(first: IpAddr, mut bitmap: u128) -> impl Iterator<Item = Element> {
 
 impl Extend<Element> for Elements {
     fn extend<I: IntoIterator<Item = Element>>(&mut self, elements: I) {
-        elements
-            .into_iter()
-            .for_each(|element| self.insert(element));
+        for element in elements {
+            self.insert(element);
+        }
     }
 }
 
@@ -176,7 +179,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn elements_behave_as_an_ordered_set(first in vec(element(), 0..20), changes in vec((element(), any::<bool>()), 0..30)) {
+        fn elements_behave_as_an_ordered_set(
+            first in vec(element(), 0..20),
+            changes in vec((element(), any::<bool>()), 0..30),
+        ) {
             let before = Elements::from_iter(first.clone());
             let model_before = BTreeSet::from_iter(first);
             let mut elements = before.clone();
@@ -192,7 +198,8 @@ mod tests {
                 }
                 prop_assert!(elements.iter().eq(model.iter().cloned()));
                 prop_assert_eq!(&elements, &Elements::from_iter(model.clone()));
-                prop_assert_eq!(elements.difference(&before), Elements::from_iter(&model - &model_before));
+                let added = Elements::from_iter(&model - &model_before);
+                prop_assert_eq!(elements.difference(&before), added);
                 prop_assert_eq!(elements.is_empty(), model.is_empty());
             }
         }

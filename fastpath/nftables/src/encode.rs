@@ -8,11 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::change::TableChange;
 use crate::elements::Elements;
-use crate::keys::{bytes, key, type_of};
+use crate::keys::{bytes, layout, type_of};
 use crate::nat;
 use crate::table::{
-    Base, Bound, Chain, CtKey, Element, Expression, Family, Header, Key, Limit, Meta, Rule, Set,
-    TableId,
+    Bound, Chain, CtKey, Element, Expression, Family, Header, Key, Limit, Meta, Rule, Set, TableId,
 };
 use crate::uapi::*;
 use crate::wire::{Attributes, Head, Writer};
@@ -84,17 +83,13 @@ impl<'a> Batch<'a> {
         fill: impl FnOnce(&mut Attributes<'_>),
     ) {
         self.labels.push(label);
-        let (kind, flags) = (SUBSYSTEM << 8 | kind, flags | REQUEST);
-        let family = family(self.table_id.family);
-        self.writer.message(
-            &Head {
-                kind,
-                flags,
-                family,
-                resource: 0,
-            },
-            fill,
-        );
+        let head = Head {
+            kind: SUBSYSTEM << 8 | kind,
+            flags: flags | REQUEST,
+            family: family(self.table_id.family),
+            resource: 0,
+        };
+        self.writer.message(&head, fill);
     }
 
     /// Appends the messages for one change. A table that it writes anew gets `more_flags` besides
@@ -102,6 +97,7 @@ impl<'a> Batch<'a> {
     pub(crate) fn change(&mut self, change: &TableChange, more_flags: u32) {
         match change {
             TableChange::Create { table, .. } | TableChange::Replace { table, .. } => {
+                // Adding the table first keeps its deletion from failing.
                 self.add_table(None);
                 self.delete_table();
                 self.add_table(Some(table.flags | more_flags));
@@ -166,25 +162,21 @@ impl<'a> Batch<'a> {
 
     fn rules(&mut self, chains: &BTreeMap<String, Chain>) {
         for (name, chain) in chains {
-            chain
-                .rules
-                .iter()
-                .for_each(|rule| self.insert_rule(name, rule, None));
+            for rule in &chain.rules {
+                self.insert_rule(name, rule, None);
+            }
         }
     }
 
     fn remove_rules<'n>(&mut self, chains: impl Iterator<Item = &'n String>) {
         let table = &self.table_id.name;
         for chain in chains {
-            self.message(
-                format!("rules of chain {chain}"),
-                NFT_MSG_DELRULE,
-                0,
-                |message| {
-                    message.text(NFTA_RULE_TABLE, table);
-                    message.text(NFTA_RULE_CHAIN, chain);
-                },
-            );
+            // A request without a handle deletes all rules of the chain.
+            let label = format!("rules of chain {chain}");
+            self.message(label, NFT_MSG_DELRULE, 0, |message| {
+                message.text(NFTA_RULE_TABLE, table);
+                message.text(NFTA_RULE_CHAIN, chain);
+            });
         }
     }
 
@@ -208,7 +200,7 @@ impl<'a> Batch<'a> {
     }
 
     fn set(&mut self, id: u32, name: &str, set: &Set) {
-        let Some((kind, length, order)) = key(set.key) else {
+        let Some(key) = layout(set.key) else {
             return;
         };
         let table = &self.table_id.name;
@@ -216,13 +208,12 @@ impl<'a> Batch<'a> {
             message.text(NFTA_SET_TABLE, table);
             message.text(NFTA_SET_NAME, name);
             message.number(NFTA_SET_FLAGS, set.flags);
-            message.number(NFTA_SET_KEY_TYPE, kind);
-            message.number(NFTA_SET_KEY_LEN, length);
+            message.number(NFTA_SET_KEY_TYPE, key.datatype);
+            message.number(NFTA_SET_KEY_LEN, key.length);
             if set.flags & NFT_SET_MAP != 0 {
                 if let Key::Nat(map) = set.key {
-                    let (kind, length) = map.value();
-                    message.number(NFTA_SET_DATA_TYPE, kind);
-                    message.number(NFTA_SET_DATA_LEN, length);
+                    message.number(NFTA_SET_DATA_TYPE, map.value().datatype);
+                    message.number(NFTA_SET_DATA_LEN, map.value().length);
                 } else if set.key == Key::Ipv4Mac {
                     message.number(NFTA_SET_DATA_TYPE, TYPE_INTEGER);
                     message.number(NFTA_SET_DATA_LEN, 6);
@@ -242,59 +233,40 @@ impl<'a> Batch<'a> {
                     &(set.timeout * MILLISECONDS).to_be_bytes(),
                 );
             }
-            let order = userdata(NFTNL_UDATA_SET_KEYBYTEORDER, &order.to_ne_bytes());
+            let order = userdata(NFTNL_UDATA_SET_KEYBYTEORDER, &key.byte_order.to_ne_bytes());
             message.put(NFTA_SET_USERDATA, &[order, type_of(set.key)].concat());
         });
     }
 
     pub(crate) fn chain(&mut self, name: &str, chain: &Chain) {
         let table = &self.table_id.name;
-        self.message(
-            format!("chain {name}"),
-            NFT_MSG_NEWCHAIN,
-            CREATE,
-            |message| {
-                message.text(NFTA_CHAIN_TABLE, table);
-                message.text(NFTA_CHAIN_NAME, name);
-                let Some(Base {
-                    kind,
-                    hook,
-                    device,
-                    priority,
-                    accepts,
-                }) = &chain.base
-                else {
-                    return;
-                };
-                message.nest(NFTA_CHAIN_HOOK, |inside| {
-                    inside.number(NFTA_HOOK_HOOKNUM, *hook);
-                    inside.number(NFTA_HOOK_PRIORITY, priority.cast_unsigned());
-                    if let Some(device) = device {
-                        inside.text(NFTA_HOOK_DEV, device);
-                    }
-                });
-                message.number(
-                    NFTA_CHAIN_POLICY,
-                    if *accepts { NF_ACCEPT } else { NF_DROP },
-                );
-                message.text(NFTA_CHAIN_TYPE, kind);
-            },
-        );
+        let label = format!("chain {name}");
+        self.message(label, NFT_MSG_NEWCHAIN, CREATE, |message| {
+            message.text(NFTA_CHAIN_TABLE, table);
+            message.text(NFTA_CHAIN_NAME, name);
+            let Some(base) = &chain.base else { return };
+            message.nest(NFTA_CHAIN_HOOK, |inside| {
+                inside.number(NFTA_HOOK_HOOKNUM, base.hook);
+                inside.number(NFTA_HOOK_PRIORITY, base.priority.cast_unsigned());
+                if let Some(device) = &base.device {
+                    inside.text(NFTA_HOOK_DEV, device);
+                }
+            });
+            let policy = if base.accepts { NF_ACCEPT } else { NF_DROP };
+            message.number(NFTA_CHAIN_POLICY, policy);
+            message.text(NFTA_CHAIN_TYPE, &base.kind);
+        });
     }
 
     /// Deletes the rule with this handle.
     pub(crate) fn delete_rule(&mut self, chain: &str, handle: u64) {
         let table = &self.table_id.name;
-        self.message(
-            format!("rule {handle} of chain {chain}"),
-            NFT_MSG_DELRULE,
-            0,
-            |message| {
-                message.text(NFTA_RULE_TABLE, table);
-                message.text(NFTA_RULE_CHAIN, chain);
-                message.put(NFTA_RULE_HANDLE, &handle.to_be_bytes());
-            },
-        );
+        let label = format!("rule {handle} of chain {chain}");
+        self.message(label, NFT_MSG_DELRULE, 0, |message| {
+            message.text(NFTA_RULE_TABLE, table);
+            message.text(NFTA_RULE_CHAIN, chain);
+            message.put(NFTA_RULE_HANDLE, &handle.to_be_bytes());
+        });
     }
 
     /// Inserts a rule ahead of the rule whose handle is `before`. If `before` is `None`, appends
@@ -306,24 +278,20 @@ impl<'a> Batch<'a> {
         } else {
             CREATE | APPEND
         };
-        self.message(
-            format!("rule of chain {chain}"),
-            NFT_MSG_NEWRULE,
-            flags,
-            |message| {
-                message.text(NFTA_RULE_TABLE, table);
-                message.text(NFTA_RULE_CHAIN, chain);
-                if let Some(handle) = before {
-                    message.put(NFTA_RULE_POSITION, &handle.to_be_bytes());
+        let label = format!("rule of chain {chain}");
+        self.message(label, NFT_MSG_NEWRULE, flags, |message| {
+            message.text(NFTA_RULE_TABLE, table);
+            message.text(NFTA_RULE_CHAIN, chain);
+            if let Some(handle) = before {
+                message.put(NFTA_RULE_POSITION, &handle.to_be_bytes());
+            }
+            message.nest(NFTA_RULE_EXPRESSIONS, |list| {
+                for part in rule.expressions.iter() {
+                    list.nest(NFTA_LIST_ELEM, |inside| expression(inside, part));
                 }
-                message.nest(NFTA_RULE_EXPRESSIONS, |list| {
-                    for part in rule.expressions.iter() {
-                        list.nest(NFTA_LIST_ELEM, |inside| expression(inside, part));
-                    }
-                });
-                message.put(NFTA_RULE_USERDATA, &comment(&rule.comment));
-            },
-        );
+            });
+            message.put(NFTA_RULE_USERDATA, &comment(&rule.comment));
+        });
     }
 
     fn elements(&mut self, kind: u16, flags: u16, set: &str, elements: &Elements) {
@@ -334,9 +302,9 @@ impl<'a> Batch<'a> {
                 message.text(NFTA_SET_ELEM_LIST_TABLE, table);
                 message.text(NFTA_SET_ELEM_LIST_SET, set);
                 message.nest(NFTA_SET_ELEM_LIST_ELEMENTS, |list| {
-                    chunk.iter().for_each(|element| {
-                        list.nest(NFTA_LIST_ELEM, |inside| member(inside, element))
-                    });
+                    for element in chunk {
+                        list.nest(NFTA_LIST_ELEM, |inside| member(inside, element));
+                    }
                 });
             });
         }
@@ -370,12 +338,12 @@ fn member(into: &mut Attributes<'_>, element: &Element) {
 }
 
 fn expression(into: &mut Attributes<'_>, part: &Expression) {
-    let named = |into: &mut Attributes<'_>, name: &str, fill: &dyn Fn(&mut Attributes<'_>)| {
+    let mut named = |name: &str, fill: &dyn Fn(&mut Attributes<'_>)| {
         into.text(NFTA_EXPR_NAME, name);
         into.nest(NFTA_EXPR_DATA, fill);
     };
     match part {
-        Expression::Meta(meta) => named(into, "meta", &|data| {
+        Expression::Meta(meta) => named("meta", &|data| {
             data.number(NFTA_META_KEY, meta_key(*meta));
             data.number(NFTA_META_DREG, NFT_REG_1);
         }),
@@ -384,7 +352,7 @@ fn expression(into: &mut Attributes<'_>, part: &Expression) {
             offset,
             length,
         } => {
-            named(into, "payload", &|data| {
+            named("payload", &|data| {
                 payload(data, NFT_REG_1, *header, *offset, *length)
             });
         }
@@ -394,44 +362,42 @@ fn expression(into: &mut Attributes<'_>, part: &Expression) {
             offset,
             length,
         } => {
-            named(into, "payload", &|data| {
+            named("payload", &|data| {
                 payload(data, register(*at), *header, *offset, *length)
             });
         }
-        Expression::ConcatMark(at) => named(into, "meta", &|data| {
+        Expression::ConcatMark(at) => named("meta", &|data| {
             data.number(NFTA_META_KEY, NFT_META_MARK);
             data.number(NFTA_META_DREG, register(*at));
         }),
-        Expression::RoundRobin(count) => named(into, "numgen", &|data| {
+        Expression::RoundRobin(count) => named("numgen", &|data| {
             data.number(NFTA_NG_DREG, NFT_REG_1);
             data.number(NFTA_NG_MODULUS, *count);
             data.number(NFTA_NG_TYPE, NFT_NG_INCREMENTAL);
         }),
-        Expression::SetMark => named(into, "meta", &|data| {
+        Expression::SetMark => named("meta", &|data| {
             data.number(NFTA_META_KEY, NFT_META_MARK);
             data.number(NFTA_META_SREG, NFT_REG_1);
         }),
-        Expression::SourceType => named(into, "fib", &|data| address_kind(data, NFTA_FIB_F_SADDR)),
-        Expression::DestinationType => {
-            named(into, "fib", &|data| address_kind(data, NFTA_FIB_F_DADDR))
-        }
+        Expression::SourceType => named("fib", &|data| address_type(data, NFTA_FIB_F_SADDR)),
+        Expression::DestinationType => named("fib", &|data| address_type(data, NFTA_FIB_F_DADDR)),
         Expression::Dnat { version, with_port } => {
             let port = with_port.then(|| register(version.length()));
-            named(into, "nat", &|data| {
+            named("nat", &|data| {
                 nat::encode(data, NFT_NAT_DNAT, *version, port)
             });
         }
-        Expression::DnatToPort(version) => named(into, "nat", &|data| {
+        Expression::DnatToPort(version) => named("nat", &|data| {
             nat::encode(data, NFT_NAT_DNAT, *version, Some(NFT_REG_3))
         }),
-        Expression::Snat(version) => named(into, "nat", &|data| {
+        Expression::Snat(version) => named("nat", &|data| {
             nat::encode(data, NFT_NAT_SNAT, *version, None)
         }),
-        Expression::Ct(field) => named(into, "ct", &|data| {
+        Expression::Ct(field) => named("ct", &|data| {
             data.number(NFTA_CT_DREG, NFT_REG_1);
             data.number(NFTA_CT_KEY, ct_key(*field));
         }),
-        Expression::CtSource { reply, ipv6 } => named(into, "ct", &|data| {
+        Expression::CtSource { reply, ipv6 } => named("ct", &|data| {
             data.number(NFTA_CT_DREG, NFT_REG_1);
             data.number(
                 NFTA_CT_KEY,
@@ -439,7 +405,7 @@ fn expression(into: &mut Attributes<'_>, part: &Expression) {
             );
             data.put(NFTA_CT_DIRECTION, &[u8::from(*reply)]);
         }),
-        Expression::CtOriginalDestination { ipv6 } => named(into, "ct", &|data| {
+        Expression::CtOriginalDestination { ipv6 } => named("ct", &|data| {
             data.number(NFTA_CT_DREG, NFT_REG_1);
             data.number(
                 NFTA_CT_KEY,
@@ -447,30 +413,26 @@ fn expression(into: &mut Attributes<'_>, part: &Expression) {
             );
             data.put(NFTA_CT_DIRECTION, &[0]);
         }),
-        Expression::Value(value) => {
-            named(into, "immediate", &|data| immediate(data, NFT_REG_1, value))
-        }
-        Expression::Port(port) => named(into, "immediate", &|data| {
+        Expression::Value(value) => named("immediate", &|data| immediate(data, NFT_REG_1, value)),
+        Expression::Port(port) => named("immediate", &|data| {
             immediate(data, NFT_REG_3, &port.to_be_bytes())
         }),
-        Expression::SetCt(field) => named(into, "ct", &|data| {
+        Expression::SetCt(field) => named("ct", &|data| {
             data.number(NFTA_CT_KEY, ct_key(*field));
             data.number(NFTA_CT_SREG, NFT_REG_1);
         }),
-        Expression::Masked(mask) => named(into, "bitwise", &|data| bitwise(data, mask)),
-        Expression::Is(value) => named(into, "cmp", &|data| compare(data, NFT_CMP_EQ, value)),
-        Expression::IsNot(value) => named(into, "cmp", &|data| compare(data, NFT_CMP_NEQ, value)),
-        Expression::AtLeast(value) => named(into, "cmp", &|data| compare(data, NFT_CMP_GTE, value)),
-        Expression::AtMost(value) => named(into, "cmp", &|data| compare(data, NFT_CMP_LTE, value)),
-        Expression::In(set) => named(into, "lookup", &|data| lookup(data, set, 0)),
-        Expression::NotIn(set) => {
-            named(into, "lookup", &|data| lookup(data, set, NFT_LOOKUP_F_INV))
-        }
-        Expression::VerdictMap(map) => named(into, "lookup", &|data| {
+        Expression::Masked(mask) => named("bitwise", &|data| bitwise(data, mask)),
+        Expression::Is(value) => named("cmp", &|data| compare(data, NFT_CMP_EQ, value)),
+        Expression::IsNot(value) => named("cmp", &|data| compare(data, NFT_CMP_NEQ, value)),
+        Expression::AtLeast(value) => named("cmp", &|data| compare(data, NFT_CMP_GTE, value)),
+        Expression::AtMost(value) => named("cmp", &|data| compare(data, NFT_CMP_LTE, value)),
+        Expression::In(set) => named("lookup", &|data| lookup(data, set, 0)),
+        Expression::NotIn(set) => named("lookup", &|data| lookup(data, set, NFT_LOOKUP_F_INV)),
+        Expression::VerdictMap(map) => named("lookup", &|data| {
             lookup(data, map, 0);
             data.number(NFTA_LOOKUP_DREG, NFT_REG_VERDICT);
         }),
-        Expression::MapLookup(map) => named(into, "lookup", &|data| {
+        Expression::MapLookup(map) => named("lookup", &|data| {
             lookup(data, map, 0);
             data.number(NFTA_LOOKUP_DREG, NFT_REG_1);
         }),
@@ -478,28 +440,26 @@ fn expression(into: &mut Attributes<'_>, part: &Expression) {
             header,
             offset,
             length,
-        } => named(into, "payload", &|data| {
+        } => named("payload", &|data| {
             data.number(NFTA_PAYLOAD_SREG, NFT_REG_1);
-            part_of(data, *header, *offset, *length);
+            payload_position(data, *header, *offset, *length);
         }),
-        Expression::SetTtl => named(into, "payload", &|data| {
+        Expression::SetTtl => named("payload", &|data| {
             data.number(NFTA_PAYLOAD_SREG, NFT_REG_1);
-            part_of(data, Header::Network, IPV4_TTL, 1);
+            payload_position(data, Header::Network, IPV4_TTL, 1);
             data.number(NFTA_PAYLOAD_CSUM_TYPE, NFT_PAYLOAD_CSUM_INET);
             data.number(NFTA_PAYLOAD_CSUM_OFFSET, IPV4_CHECKSUM);
         }),
-        Expression::Ifindex(index) => named(into, "hash", &|data| constant_hash(data, *index)),
-        Expression::Fwd => named(into, "fwd", &|data| {
-            data.number(NFTA_FWD_SREG_DEV, NFT_REG_1)
-        }),
-        Expression::OverRate(set, limit) => named(into, "dynset", &|data| {
+        Expression::Ifindex(index) => named("hash", &|data| constant_hash(data, *index)),
+        Expression::Fwd => named("fwd", &|data| data.number(NFTA_FWD_SREG_DEV, NFT_REG_1)),
+        Expression::OverRate(set, limit) => named("dynset", &|data| {
             dynset(data, set, NFT_DYNSET_OP_UPDATE);
             data.nest(NFTA_DYNSET_EXPR, |inside| {
                 inside.text(NFTA_EXPR_NAME, "limit");
-                inside.nest(NFTA_EXPR_DATA, |data| above(data, limit));
+                inside.nest(NFTA_EXPR_DATA, |data| rate_over(data, limit));
             });
         }),
-        Expression::OverConnections(set, count) => named(into, "dynset", &|data| {
+        Expression::OverConnections(set, count) => named("dynset", &|data| {
             dynset(data, set, NFT_DYNSET_OP_ADD);
             data.nest(NFTA_DYNSET_EXPR, |inside| {
                 inside.text(NFTA_EXPR_NAME, "connlimit");
@@ -510,36 +470,30 @@ fn expression(into: &mut Attributes<'_>, part: &Expression) {
             });
         }),
         Expression::UpdateSet(set) => {
-            named(into, "dynset", &|data| {
-                dynset(data, set, NFT_DYNSET_OP_UPDATE)
-            });
+            named("dynset", &|data| dynset(data, set, NFT_DYNSET_OP_UPDATE));
         }
-        Expression::CountIn(set) => named(into, "dynset", &|data| {
+        Expression::CountIn(set) => named("dynset", &|data| {
             dynset(data, set, NFT_DYNSET_OP_UPDATE);
             data.nest(NFTA_DYNSET_EXPR, |inside| {
                 inside.text(NFTA_EXPR_NAME, "counter")
             });
         }),
-        Expression::Counter => named(into, "counter", &|_| {}),
-        Expression::Drop => named(into, "immediate", &|data| verdict(data, NF_DROP, None)),
-        Expression::Accept => named(into, "immediate", &|data| verdict(data, NF_ACCEPT, None)),
-        Expression::Goto(chain) => named(into, "immediate", &|data| {
-            verdict(data, NFT_GOTO, Some(chain))
-        }),
-        Expression::Jump(chain) => named(into, "immediate", &|data| {
-            verdict(data, NFT_JUMP, Some(chain))
-        }),
-        Expression::Return => named(into, "immediate", &|data| verdict(data, NFT_RETURN, None)),
+        Expression::Counter => named("counter", &|_| {}),
+        Expression::Drop => named("immediate", &|data| verdict(data, NF_DROP, None)),
+        Expression::Accept => named("immediate", &|data| verdict(data, NF_ACCEPT, None)),
+        Expression::Goto(chain) => named("immediate", &|data| verdict(data, NFT_GOTO, Some(chain))),
+        Expression::Jump(chain) => named("immediate", &|data| verdict(data, NFT_JUMP, Some(chain))),
+        Expression::Return => named("immediate", &|data| verdict(data, NFT_RETURN, None)),
         Expression::Masquerade => {
-            named(into, "masq", &|data| {
+            named("masq", &|data| {
                 data.number(NFTA_MASQ_FLAGS, NF_NAT_RANGE_PROTO_RANDOM_FULLY)
             });
         }
-        Expression::Established => named(into, "match", &established),
+        Expression::Established => named("match", &established),
         // `Reject` and `Other` come only from decoding. No desired table contains them, so they are
         // not fully encoded.
-        Expression::Reject => named(into, "reject", &|_| {}),
-        Expression::Other(name) => named(into, name, &|_| {}),
+        Expression::Reject => named("reject", &|_| {}),
+        Expression::Other(name) => named(name, &|_| {}),
     }
 }
 
@@ -560,6 +514,7 @@ fn immediate(data: &mut Attributes<'_>, register: u32, value: &[u8]) {
     });
 }
 
+/// Encodes a hash modulo 1 plus `value`, which is always `value`: see [`Expression::Ifindex`].
 fn constant_hash(data: &mut Attributes<'_>, value: u32) {
     data.number(NFTA_HASH_SREG, NFT_REG_1);
     data.number(NFTA_HASH_DREG, NFT_REG_1);
@@ -570,16 +525,16 @@ fn constant_hash(data: &mut Attributes<'_>, value: u32) {
 
 fn payload(data: &mut Attributes<'_>, register: u32, header: Header, offset: u32, length: u32) {
     data.number(NFTA_PAYLOAD_DREG, register);
-    part_of(data, header, offset, length);
+    payload_position(data, header, offset, length);
 }
 
-fn part_of(data: &mut Attributes<'_>, header: Header, offset: u32, length: u32) {
+fn payload_position(data: &mut Attributes<'_>, header: Header, offset: u32, length: u32) {
     data.number(NFTA_PAYLOAD_BASE, payload_base(header));
     data.number(NFTA_PAYLOAD_OFFSET, offset);
     data.number(NFTA_PAYLOAD_LEN, length);
 }
 
-fn address_kind(data: &mut Attributes<'_>, which: u32) {
+fn address_type(data: &mut Attributes<'_>, which: u32) {
     data.number(NFTA_FIB_DREG, NFT_REG_1);
     data.number(NFTA_FIB_RESULT, NFT_FIB_RESULT_ADDRTYPE);
     data.number(NFTA_FIB_FLAGS, which);
@@ -616,8 +571,9 @@ fn established(data: &mut Attributes<'_>) {
 /// `--ctstate RELATED,ESTABLISHED,DNAT`.
 pub(crate) fn known_states() -> [u8; CONNTRACK_LENGTH] {
     let mut info = [0; CONNTRACK_LENGTH];
-    info[146..148].copy_from_slice(&XT_CONNTRACK_STATE.to_ne_bytes());
-    info[150..152].copy_from_slice(&XT_CONNTRACK_ESTABLISHED_RELATED_DNAT.to_ne_bytes());
+    info[CONNTRACK_MATCH_FLAGS..][..2].copy_from_slice(&XT_CONNTRACK_STATE.to_ne_bytes());
+    info[CONNTRACK_STATE_MASK..][..2]
+        .copy_from_slice(&XT_CONNTRACK_ESTABLISHED_RELATED_DNAT.to_ne_bytes());
     info
 }
 
@@ -633,7 +589,7 @@ fn dynset(data: &mut Attributes<'_>, set: &str, operation: u32) {
     data.number(NFTA_DYNSET_SREG_KEY, NFT_REG_1);
 }
 
-fn above(data: &mut Attributes<'_>, limit: &Limit) {
+fn rate_over(data: &mut Attributes<'_>, limit: &Limit) {
     data.put(NFTA_LIMIT_RATE, &limit.packets.to_be_bytes());
     data.put(NFTA_LIMIT_UNIT, &limit.seconds.to_be_bytes());
     data.number(NFTA_LIMIT_BURST, limit.burst);

@@ -1,6 +1,6 @@
 //! The binary encoding of set keys and elements.
 
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 
 use crate::decode::address;
 use crate::encode::{INTERFACE, payload_base, userdata};
@@ -10,51 +10,107 @@ use crate::table::{Element, Key};
 use crate::uapi::*;
 use crate::wire::until_zero;
 
-/// The `nft` datatype, length in bytes and byte order of a key. `None` for [`Key::Other`].
-pub(crate) fn key(key: Key) -> Option<(u32, u32, u32)> {
+/// The keys that their [`Layout`] identifies. That of a DNAT map also depends on the map's values.
+pub(crate) const KNOWN: [Key; 22] = [
+    Key::Ipv4,
+    Key::Ipv6,
+    Key::Interface,
+    Key::Port,
+    Key::Protocol,
+    Key::Mark,
+    Key::Mac,
+    Key::Ipv4Pair,
+    Key::Ipv6Pair,
+    Key::InterfaceMac,
+    Key::InterfaceIpv4,
+    Key::InterfaceIpv6,
+    Key::Ipv4Mac,
+    Key::InterfaceMacIpv4,
+    Key::InterfaceMark,
+    Key::Connection(IpVersion::V4),
+    Key::Connection(IpVersion::V6),
+    Key::AddressMark(IpVersion::V4),
+    Key::AddressMark(IpVersion::V6),
+    Key::NdpTarget,
+    Key::InterfaceNdpTarget,
+    Key::InterfaceNdpMac,
+];
+
+/// How the keys of a set, or the values of a map, are declared. The kernel needs only the length,
+/// and stores the rest for `nft`.
+#[derive(Clone, Copy)]
+pub(crate) struct Layout {
+    pub(crate) datatype: u32,
+    /// In bytes.
+    pub(crate) length: u32,
+    pub(crate) byte_order: u32,
+}
+
+impl Layout {
+    pub(crate) const PROTOCOL: Self = Self::new(TYPE_PROTOCOL, 1, BYTEORDER_BIG);
+    pub(crate) const PORT: Self = Self::new(TYPE_PORT, 2, BYTEORDER_BIG);
+    const IPV4: Self = Self::new(TYPE_IPV4, 4, BYTEORDER_BIG);
+    const IPV6: Self = Self::new(TYPE_IPV6, 16, BYTEORDER_BIG);
+    const MAC: Self = Self::new(TYPE_ETHER, 6, BYTEORDER_BIG);
+    const INTERFACE: Self = Self::new(TYPE_INTERFACE, 16, BYTEORDER_HOST);
+    const MARK: Self = Self::new(TYPE_MARK, 4, BYTEORDER_HOST);
+
+    const fn new(datatype: u32, length: u32, byte_order: u32) -> Self {
+        Self {
+            datatype,
+            length,
+            byte_order,
+        }
+    }
+
+    /// A field for which `nft` has no name (see [`type_of`]).
+    fn integer(length: u32) -> Self {
+        Self::new(TYPE_INTEGER, length, BYTEORDER_BIG)
+    }
+
+    pub(crate) fn address(version: IpVersion) -> Self {
+        match version {
+            IpVersion::V4 => Self::IPV4,
+            IpVersion::V6 => Self::IPV6,
+        }
+    }
+
+    /// Returns the concatenation `self . next`, whose fields are padded to multiples of 4 bytes.
+    pub(crate) fn and(self, next: Self) -> Self {
+        Self {
+            datatype: self.datatype << TYPE_BITS | next.datatype,
+            length: self.length.next_multiple_of(4) + next.length.next_multiple_of(4),
+            byte_order: BYTEORDER_INVALID,
+        }
+    }
+}
+
+/// Returns the layout of a key; `None` for [`Key::Other`].
+pub(crate) fn layout(key: Key) -> Option<Layout> {
     Some(match key {
-        Key::Ipv4 => (TYPE_IPV4, 4, BYTEORDER_BIG),
-        Key::Ipv6 => (TYPE_IPV6, 16, BYTEORDER_BIG),
-        Key::Interface => (TYPE_INTERFACE, 16, BYTEORDER_HOST),
-        Key::Port => (TYPE_PORT, 2, BYTEORDER_BIG),
-        Key::Protocol => (TYPE_PROTOCOL, 1, BYTEORDER_BIG),
-        Key::Mark => (TYPE_MARK, 4, BYTEORDER_HOST),
-        Key::Mac => (TYPE_ETHER, 6, BYTEORDER_BIG),
-        Key::Ipv4Mac => (pair(TYPE_INTEGER, TYPE_INTEGER), 4 + 8, BYTEORDER_INVALID),
-        Key::Ipv6Pair => (pair(TYPE_IPV6, TYPE_IPV6), 16 + 16, BYTEORDER_INVALID),
-        Key::Ipv4Pair => (pair(TYPE_IPV4, TYPE_IPV4), 4 + 4, BYTEORDER_INVALID),
-        Key::InterfaceMac => (pair(TYPE_INTERFACE, TYPE_ETHER), 16 + 8, BYTEORDER_INVALID),
-        Key::InterfaceIpv4 => (pair(TYPE_INTERFACE, TYPE_IPV4), 16 + 4, BYTEORDER_INVALID),
-        Key::InterfaceMacIpv4 => (
-            pair(pair(TYPE_INTERFACE, TYPE_ETHER), TYPE_IPV4),
-            16 + 8 + 4,
-            BYTEORDER_INVALID,
-        ),
-        Key::InterfaceIpv6 => (pair(TYPE_INTERFACE, TYPE_IPV6), 16 + 16, BYTEORDER_INVALID),
-        Key::NdpTarget => (TYPE_INTEGER, 16, BYTEORDER_BIG),
-        Key::InterfaceNdpTarget => (
-            pair(TYPE_INTERFACE, TYPE_INTEGER),
-            16 + 16,
-            BYTEORDER_INVALID,
-        ),
-        Key::InterfaceNdpMac => (
-            pair(TYPE_INTERFACE, TYPE_INTEGER),
-            16 + 8,
-            BYTEORDER_INVALID,
-        ),
-        Key::InterfaceMark => (pair(TYPE_INTERFACE, TYPE_MARK), 16 + 4, BYTEORDER_INVALID),
-        Key::AddressMark(IpVersion::V4) => (pair(TYPE_IPV4, TYPE_MARK), 4 + 4, BYTEORDER_INVALID),
-        Key::AddressMark(IpVersion::V6) => (pair(TYPE_IPV6, TYPE_MARK), 16 + 4, BYTEORDER_INVALID),
+        Key::Ipv4 => Layout::IPV4,
+        Key::Ipv6 => Layout::IPV6,
+        Key::Interface => Layout::INTERFACE,
+        Key::Port => Layout::PORT,
+        Key::Protocol => Layout::PROTOCOL,
+        Key::Mark => Layout::MARK,
+        Key::Mac => Layout::MAC,
+        Key::Ipv4Mac => Layout::integer(4).and(Layout::integer(6)),
+        Key::Ipv4Pair => Layout::IPV4.and(Layout::IPV4),
+        Key::Ipv6Pair => Layout::IPV6.and(Layout::IPV6),
+        Key::InterfaceMac => Layout::INTERFACE.and(Layout::MAC),
+        Key::InterfaceIpv4 => Layout::INTERFACE.and(Layout::IPV4),
+        Key::InterfaceMacIpv4 => Layout::INTERFACE.and(Layout::MAC).and(Layout::IPV4),
+        Key::InterfaceIpv6 => Layout::INTERFACE.and(Layout::IPV6),
+        Key::NdpTarget => Layout::integer(16),
+        Key::InterfaceNdpTarget => Layout::INTERFACE.and(Layout::integer(16)),
+        Key::InterfaceNdpMac => Layout::INTERFACE.and(Layout::integer(6)),
+        Key::InterfaceMark => Layout::INTERFACE.and(Layout::MARK),
+        Key::AddressMark(version) => Layout::address(version).and(Layout::MARK),
         Key::Connection(version) => {
-            let address = if version == IpVersion::V4 {
-                TYPE_IPV4
-            } else {
-                TYPE_IPV6
-            };
-            let kind = [TYPE_PORT, TYPE_PORT, address, address]
-                .into_iter()
-                .fold(TYPE_PROTOCOL, pair);
-            (kind, 12 + 2 * version.length(), BYTEORDER_INVALID)
+            let address = Layout::address(version);
+            let ports = Layout::PROTOCOL.and(Layout::PORT).and(Layout::PORT);
+            ports.and(address).and(address)
         }
         Key::Nat(map) => map.key(),
         Key::Other => return None,
@@ -106,12 +162,6 @@ pub(crate) fn type_of(key: Key) -> Vec<u8> {
     }
 }
 
-/// Returns the `nft` datatype of a concatenated key with two fields. `first` may itself be a
-/// concatenation.
-pub(crate) fn pair(first: u32, second: u32) -> u32 {
-    first << TYPE_BITS | second
-}
-
 /// An interface name, zero-padded to `IFNAMSIZ`.
 fn interface(name: &str) -> Vec<u8> {
     let mut bytes = name.as_bytes().to_vec();
@@ -143,7 +193,8 @@ pub(crate) fn bytes(element: &Element) -> Vec<u8> {
             [octets(*address), mark.to_ne_bytes().into()].concat()
         }
         Element::Connection(protocol, client, server) => {
-            let ([a, b], [c, d]) = (client.port().to_be_bytes(), server.port().to_be_bytes());
+            let [a, b] = client.port().to_be_bytes();
+            let [c, d] = server.port().to_be_bytes();
             [
                 vec![*protocol, 0, 0, 0, a, b, 0, 0, c, d, 0, 0],
                 octets(client.ip()),
@@ -158,68 +209,58 @@ pub(crate) fn bytes(element: &Element) -> Vec<u8> {
 
 /// Reads an element of a plain set.
 pub(crate) fn element(bytes: &[u8], key: Key) -> Element {
-    let pair = || {
-        bytes
-            .split_at_checked(INTERFACE)
-            .map(|(name, rest)| (until_zero(name), rest))
-    };
-    let marked = || {
-        bytes
-            .split_last_chunk()
-            .map(|(first, mark)| (first, u32::from_ne_bytes(*mark)))
-    };
-    let known = match key {
-        Key::Ipv4 | Key::Ipv6 | Key::NdpTarget => address(bytes).map(Element::Address),
-        Key::Mark => bytes
-            .try_into()
-            .ok()
-            .map(|number| Element::Mark(u32::from_ne_bytes(number))),
-        Key::Mac => bytes.first_chunk().map(|mac| Element::Mac(*mac)),
-        Key::Protocol => <[u8; 1]>::try_from(bytes)
-            .ok()
-            .map(|[number]| Element::Protocol(number)),
-        Key::Ipv6Pair => bytes.split_at_checked(16).and_then(|(first, second)| {
-            let octets = |bytes: &[u8]| Some(Ipv6Addr::from(<[u8; 16]>::try_from(bytes).ok()?));
-            Some(Element::Ipv6Pair(octets(first)?, octets(second)?))
-        }),
-        Key::Port => bytes
-            .try_into()
-            .ok()
-            .map(|port| Element::Port(u16::from_be_bytes(port))),
-        Key::Interface => (bytes.len() == INTERFACE).then(|| Element::Interface(until_zero(bytes))),
-        Key::Ipv4Pair => <[u8; 8]>::try_from(bytes)
-            .ok()
-            .map(|[a, b, c, d, e, f, g, h]| {
-                Element::Ipv4Pair(Ipv4Addr::new(a, b, c, d), Ipv4Addr::new(e, f, g, h))
-            }),
+    known_element(bytes, key).unwrap_or_else(|| Element::Other(bytes.to_vec()))
+}
+
+fn known_element(bytes: &[u8], key: Key) -> Option<Element> {
+    Some(match key {
+        Key::Ipv4 | Key::Ipv6 | Key::NdpTarget => Element::Address(address(bytes)?),
+        Key::Mark => Element::Mark(u32::from_ne_bytes(exactly(bytes)?)),
+        Key::Mac => Element::Mac(*bytes.first_chunk()?),
+        Key::Protocol => Element::Protocol(u8::from_be_bytes(exactly(bytes)?)),
+        Key::Port => Element::Port(u16::from_be_bytes(exactly(bytes)?)),
+        Key::Interface => Element::Interface(until_zero(&exactly::<INTERFACE>(bytes)?)),
+        Key::Ipv4Pair => {
+            let (first, second) = bytes.split_first_chunk::<4>()?;
+            Element::Ipv4Pair((*first).into(), exactly::<4>(second)?.into())
+        }
+        Key::Ipv6Pair => {
+            let (first, second) = bytes.split_first_chunk::<16>()?;
+            Element::Ipv6Pair((*first).into(), exactly::<16>(second)?.into())
+        }
         Key::InterfaceMac | Key::InterfaceNdpMac => {
-            pair().and_then(|(name, rest)| Some(Element::InterfaceMac(name, *rest.first_chunk()?)))
+            let (name, rest) = bytes.split_at_checked(INTERFACE)?;
+            Element::InterfaceMac(until_zero(name), *rest.first_chunk()?)
         }
         Key::InterfaceIpv4 | Key::InterfaceIpv6 | Key::InterfaceNdpTarget => {
-            pair().and_then(|(name, rest)| Some(Element::InterfaceAddress(name, address(rest)?)))
+            let (name, rest) = bytes.split_at_checked(INTERFACE)?;
+            Element::InterfaceAddress(until_zero(name), address(rest)?)
         }
-        Key::InterfaceMacIpv4 => pair().and_then(|(name, rest)| {
-            let (mac, address) = (*rest.first_chunk()?, *rest.last_chunk::<4>()?);
-            Some(Element::InterfaceMacIpv4(name, mac, address.into()))
-        }),
+        Key::InterfaceMacIpv4 => {
+            let (name, rest) = bytes.split_at_checked(INTERFACE)?;
+            let address = *rest.last_chunk::<4>()?;
+            Element::InterfaceMacIpv4(until_zero(name), *rest.first_chunk()?, address.into())
+        }
         Key::InterfaceMark => {
-            marked().map(|(name, mark)| Element::InterfaceMark(until_zero(name), mark))
+            let (name, mark) = bytes.split_last_chunk()?;
+            Element::InterfaceMark(until_zero(name), u32::from_ne_bytes(*mark))
         }
         Key::AddressMark(_) => {
-            marked().and_then(|(first, mark)| Some(Element::AddressMark(address(first)?, mark)))
+            let (octets, mark) = bytes.split_last_chunk()?;
+            Element::AddressMark(address(octets)?, u32::from_ne_bytes(*mark))
         }
-        Key::Connection(_) => bytes.split_first_chunk().and_then(
-            |(&[protocol, _, _, _, a, b, _, _, c, d, _, _], both)| {
-                let (client, server) = both.split_at(both.len() / 2);
-                let client = SocketAddr::new(address(client)?, u16::from_be_bytes([a, b]));
-                Some(Element::Connection(
-                    protocol,
-                    client,
-                    SocketAddr::new(address(server)?, u16::from_be_bytes([c, d])),
-                ))
-            },
-        ),
-        Key::Ipv4Mac | Key::Nat(_) | Key::Other => None,
-    };
-    known.unwrap_or_else(|| Element::Other(bytes.to_vec()))
+        Key::Connection(_) => {
+            let (start, addresses) = bytes.split_first_chunk()?;
+            let [protocol, _, _, _, a, b, _, _, c, d, _, _] = *start;
+            let (client, server) = addresses.split_at(addresses.len() / 2);
+            let client = SocketAddr::new(address(client)?, u16::from_be_bytes([a, b]));
+            let server = SocketAddr::new(address(server)?, u16::from_be_bytes([c, d]));
+            Element::Connection(protocol, client, server)
+        }
+        Key::Ipv4Mac | Key::Nat(_) | Key::Other => return None,
+    })
+}
+
+fn exactly<const N: usize>(bytes: &[u8]) -> Option<[u8; N]> {
+    bytes.try_into().ok()
 }

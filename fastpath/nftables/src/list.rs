@@ -4,15 +4,10 @@ use std::io;
 
 use crate::encode::{self, Batch};
 use crate::error::Error;
-use crate::io::socket::Socket;
+use crate::io::socket::{DUMP_ATTEMPTS, Socket};
 use crate::table::{Family, TableId};
-use crate::uapi::{NFT_MSG_GETTABLE, NFTA_TABLE_NAME};
+use crate::uapi::{NFPROTO_UNSPEC, NFT_MSG_GETTABLE, NFTA_TABLE_NAME};
 use crate::wire::text;
-
-/// `NFPROTO_UNSPEC`: a dump covers all families.
-const ALL_FAMILIES: u8 = 0;
-/// The maximum number of dumps while concurrent changes keep interrupting them.
-const ATTEMPTS: usize = 16;
 
 /// The tables of one network namespace.
 pub struct TableList {
@@ -24,7 +19,7 @@ impl TableList {
     /// Opens a netlink socket in the calling thread's network namespace.
     pub fn open() -> Self {
         Self {
-            socket: Socket::open(ALL_FAMILIES).ok(),
+            socket: Socket::open(NFPROTO_UNSPEC).ok(),
         }
     }
 
@@ -36,12 +31,7 @@ impl TableList {
         let Some(socket) = &self.socket else {
             return Ok(Vec::new());
         };
-        let is_interrupted = |error: &io::Error| error.kind() == io::ErrorKind::Interrupted;
-        let mut dumps = (1..ATTEMPTS).map(|_| dump(socket));
-        match dumps
-            .find(|dump| !dump.as_ref().is_err_and(is_interrupted))
-            .unwrap_or_else(|| dump(socket))
-        {
+        match dump_with_retries(socket) {
             Ok(tables) => Ok(tables),
             // The request has no attributes, so EINVAL means that the kernel does not know
             // nf_tables.
@@ -74,6 +64,16 @@ impl TableList {
             Ok(()) | Err(_) => Ok(()),
         }
     }
+}
+
+fn dump_with_retries(socket: &Socket) -> io::Result<Vec<TableId>> {
+    for _ in 1..DUMP_ATTEMPTS {
+        match dump(socket) {
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            result => return result,
+        }
+    }
+    dump(socket)
 }
 
 fn dump(socket: &Socket) -> io::Result<Vec<TableId>> {

@@ -11,7 +11,7 @@ use std::net::{IpAddr, SocketAddr};
 use crate::decode::address;
 use crate::encode::register;
 use crate::ip_version::{IpVersion, octets};
-use crate::keys::pair;
+use crate::keys::Layout;
 use crate::table::{Element, Expression, Key, Set};
 use crate::uapi::*;
 use crate::wire::{Attributes, attribute, number};
@@ -71,45 +71,28 @@ impl NatMap {
         }
     }
 
-    fn address_type(self) -> u32 {
-        if self.version == IpVersion::V4 {
-            TYPE_IPV4
-        } else {
-            TYPE_IPV6
-        }
-    }
-
-    /// The `nft` datatype, length in bytes and byte order of the keys.
-    pub(crate) fn key(self) -> (u32, u32, u32) {
-        let port = pair(TYPE_PROTOCOL, TYPE_PORT);
+    /// The layout of the keys.
+    pub(crate) fn key(self) -> Layout {
+        let port = Layout::PROTOCOL.and(Layout::PORT);
         if self.by_address {
-            (
-                pair(port, self.address_type()),
-                8 + self.version.length(),
-                BYTEORDER_INVALID,
-            )
+            port.and(Layout::address(self.version))
         } else {
-            (port, 8, BYTEORDER_INVALID)
+            port
         }
     }
 
-    /// The `nft` datatype and length in bytes of the values.
-    pub(crate) fn value(self) -> (u32, u32) {
-        (
-            pair(self.address_type(), TYPE_PORT),
-            self.version.length() + 4,
-        )
+    /// The layout of the values.
+    pub(crate) fn value(self) -> Layout {
+        Layout::address(self.version).and(Layout::PORT)
     }
 
     /// Decodes the map type from a set definition. `None` if the set is not a DNAT map.
     pub(crate) fn decode(message: &[u8]) -> Option<Self> {
-        let types = (
-            number(message, NFTA_SET_KEY_TYPE)?,
-            number(message, NFTA_SET_DATA_TYPE)?,
-        );
+        let key = number(message, NFTA_SET_KEY_TYPE)?;
+        let value = number(message, NFTA_SET_DATA_TYPE)?;
         Self::ALL
             .into_iter()
-            .find(|map| types == (map.key().0, map.value().0))
+            .find(|map| map.key().datatype == key && map.value().datatype == value)
     }
 }
 
@@ -150,15 +133,11 @@ impl Translation {
 
 impl fmt::Display for Translation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let at = self
-            .address
-            .map(|address| format!(" at {address}"))
-            .unwrap_or_default();
-        write!(
-            f,
-            "port {} of protocol {}{at} to {}",
-            self.port, self.protocol, self.to
-        )
+        write!(f, "port {} of protocol {}", self.port, self.protocol)?;
+        if let Some(address) = self.address {
+            write!(f, " at {address}")?;
+        }
+        write!(f, " to {}", self.to)
     }
 }
 
@@ -179,11 +158,11 @@ pub(crate) fn decode(data: &[u8]) -> Option<Expression> {
     let version = IpVersion::ALL
         .into_iter()
         .find(|version| u32::from(version.family()) == family)?;
-    number(data, NFTA_NAT_REG_ADDR_MIN).filter(|address| *address == NFT_REG_1)?;
-    match (
-        number(data, NFTA_NAT_TYPE)?,
-        number(data, NFTA_NAT_REG_PROTO_MIN),
-    ) {
+    if number(data, NFTA_NAT_REG_ADDR_MIN)? != NFT_REG_1 {
+        return None;
+    }
+    let port_register = number(data, NFTA_NAT_REG_PROTO_MIN);
+    match (number(data, NFTA_NAT_TYPE)?, port_register) {
         (NFT_NAT_SNAT, None) => Some(Expression::Snat(version)),
         (NFT_NAT_DNAT, None) => Some(Expression::Dnat {
             version,

@@ -157,7 +157,7 @@ impl Chain {
 /// The hook, priority and policy of a base chain.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Base {
-    /// The chain type: `filter` or `nat`.
+    /// The chain type: `filter`, `nat` or `route`.
     pub kind: String,
     /// The netfilter hook number.
     pub hook: u32,
@@ -523,32 +523,32 @@ impl Set {
                 .checked_add(1)
                 .map(|bits| Ipv6Addr::from_bits(bits).into()),
         };
-        let ends = |(first, last): &(IpAddr, IpAddr)| {
+        let mut elements = Elements::default();
+        for &(first, last) in ranges {
+            elements.insert(Element::Bound(first, Bound::Begin));
             // A range that ends at the highest address has no end element.
-            let end = after(*last).map(|address| Element::Bound(address, Bound::End));
-            [Some(Element::Bound(*first, Bound::Begin)), end]
-                .into_iter()
-                .flatten()
-        };
+            if let Some(end) = after(last) {
+                elements.insert(Element::Bound(end, Bound::End));
+            }
+        }
         Self {
             flags: NFT_SET_INTERVAL,
-            ..Self::new(key, ranges.iter().flat_map(ends).collect())
+            ..Self::new(key, elements)
         }
     }
 
     /// An interval set of inclusive port ranges, which must not overlap or be adjacent.
     pub fn port_ranges(ranges: &[(u16, u16)]) -> Self {
-        let ends = |(first, last): &(u16, u16)| {
-            let end = last
-                .checked_add(1)
-                .map(|port| Element::PortBound(port, Bound::End));
-            [Some(Element::PortBound(*first, Bound::Begin)), end]
-                .into_iter()
-                .flatten()
-        };
+        let mut elements = Elements::default();
+        for &(first, last) in ranges {
+            elements.insert(Element::PortBound(first, Bound::Begin));
+            if let Some(end) = last.checked_add(1) {
+                elements.insert(Element::PortBound(end, Bound::End));
+            }
+        }
         Self {
             flags: NFT_SET_INTERVAL,
-            ..Self::new(Key::Port, ranges.iter().flat_map(ends).collect())
+            ..Self::new(Key::Port, elements)
         }
     }
 

@@ -18,6 +18,7 @@ mod ruleset;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::ops::ControlFlow;
 
 pub use crate::hook::Hook;
 use crate::table::Family;
@@ -81,11 +82,15 @@ struct Effect {
 }
 
 impl Effect {
-    /// Returns whether evaluation of the rule continues after a match with this result. An unknown
-    /// result (`None`) marks the rule as uncertain.
-    fn passes(&mut self, condition: Option<bool>) -> bool {
-        self.uncertain |= condition.is_none();
-        condition != Some(false)
+    /// Records the result of a match. An unknown result (`None`) makes the rule uncertain, and only
+    /// a certain mismatch ends it.
+    fn record(&mut self, matches: Option<bool>) -> ControlFlow<()> {
+        match matches {
+            Some(true) => {}
+            Some(false) => return ControlFlow::Break(()),
+            None => self.uncertain = true,
+        }
+        ControlFlow::Continue(())
     }
 }
 
@@ -153,6 +158,8 @@ impl Walk<'_> {
                     decided @ (Outcome::Accepted | Outcome::DroppedIn(_)) => decided,
                 },
             };
+            // Only a certain drop is reported. So an uncertain accept counts, an uncertain drop
+            // does not, and neither does a drop that the packet may never reach.
             match outcome {
                 Outcome::Returned if effect.uncertain => may_have_returned = true,
                 Outcome::DroppedIn(_) if effect.uncertain => {}

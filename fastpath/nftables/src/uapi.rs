@@ -3,6 +3,8 @@
 
 /// `NFNL_SUBSYS_NFTABLES`, in the upper byte of every message type.
 pub(crate) const SUBSYSTEM: u16 = 10;
+/// No family. A dump with it covers all families.
+pub(crate) const NFPROTO_UNSPEC: u8 = 0;
 pub(crate) const NFPROTO_INET: u8 = 1;
 pub(crate) const NFPROTO_IPV4: u8 = 2;
 pub(crate) const NFPROTO_ARP: u8 = 3;
@@ -208,7 +210,7 @@ pub(crate) const IPV4_CHECKSUM: u32 = 10;
 pub(crate) const NFT_PAYLOAD_LL_HEADER: u32 = 0;
 pub(crate) const NFT_PAYLOAD_NETWORK_HEADER: u32 = 1;
 pub(crate) const NFT_PAYLOAD_TRANSPORT_HEADER: u32 = 2;
-/// `NF_NAT_RANGE_PROTO_RANDOM_FULLY`.
+/// `linux/netfilter/nf_nat.h`.
 pub(crate) const NF_NAT_RANGE_PROTO_RANDOM_FULLY: u32 = 16;
 pub(crate) const NF_DROP: u32 = 0;
 pub(crate) const NF_ACCEPT: u32 = 1;
@@ -231,13 +233,16 @@ pub(crate) const NFT_TABLE_F_DORMANT: u32 = 1;
 /// `linux/netfilter/xt_conntrack.h`: the xtables `conntrack` match and its state bits.
 pub(crate) const CONNTRACK: &str = "conntrack";
 pub(crate) const CONNTRACK_REVISION: u32 = 3;
+/// The size of `struct xt_conntrack_mtinfo3` in bytes, with and without its padding.
 pub(crate) const CONNTRACK_LENGTH: usize = 168;
 pub(crate) const CONNTRACK_USED: usize = 162;
+/// The offsets of its fields `match_flags`, `invert_flags` and `state_mask`.
+pub(crate) const CONNTRACK_MATCH_FLAGS: usize = 146;
+pub(crate) const CONNTRACK_INVERT_FLAGS: usize = 148;
+pub(crate) const CONNTRACK_STATE_MASK: usize = 150;
 pub(crate) const XT_CONNTRACK_STATE: u16 = 1;
 pub(crate) const XT_CONNTRACK_ESTABLISHED_RELATED_DNAT: u16 = 1 << 1 | 1 << 2 | XT_CONNTRACK_DNAT;
 pub(crate) const XT_CONNTRACK_DNAT: u16 = 1 << 7;
-/// `linux/netfilter/nf_conntrack_common.h`.
-pub(crate) const IPS_DST_NAT: u32 = 1 << 5;
 /// `linux/netfilter/xt_physdev.h`.
 pub(crate) const XT_PHYSDEV_OP_BRIDGED: u8 = 4;
 

@@ -1,10 +1,13 @@
 //! Framing of nfnetlink messages and attributes.
 //!
 //! ```text
-//! length 4 | type 2 | flags 2 | sequence 4 | port 4      struct nlmsghdr, in host byte order
-//! family 1 | version 1 | resource 2                      struct nfgenmsg, the resource in network byte order
-//! { length 2 | type 2 | value, padded to 4 } ...         attributes; nf_tables integers are in network byte order
+//! length 4 | type 2 | flags 2 | sequence 4 | port 4      struct nlmsghdr
+//! family 1 | version 1 | resource 2                      struct nfgenmsg
+//! { length 2 | type 2 | value, padded to 4 } ...         attributes
 //! ```
+//!
+//! The resource and the integers in attribute values are in network byte order. All other fields
+//! are in host byte order.
 
 /// The sizes of `nlmsghdr`, `nfgenmsg` and `nlattr`, in bytes.
 const HEADER: usize = 16;
@@ -65,10 +68,12 @@ impl Writer {
         let lengths: Vec<usize> = messages(&self.bytes)
             .map(|message| HEADER + message.payload.len())
             .collect();
-        let (mut at, mut sequence) = (0, first);
+        let mut at = 0;
+        let mut sequence = first;
         for length in lengths {
             self.bytes[at + 8..at + 12].copy_from_slice(&sequence.to_ne_bytes());
-            (at, sequence) = (at + length, sequence.wrapping_add(1));
+            at += length;
+            sequence = sequence.wrapping_add(1);
         }
         sequence
     }
@@ -237,7 +242,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn arbitrary_bytes_cause_no_panic_or_endless_loop(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn arbitrary_bytes_cause_no_panic_or_endless_loop(
+            bytes in proptest::collection::vec(any::<u8>(), 0..200),
+        ) {
             for message in messages(&bytes) {
                 prop_assert!(attributes(message.attributes()).count() <= bytes.len() / ATTRIBUTE);
                 let _ = message.status();

@@ -70,6 +70,8 @@ impl Revisions {
 
     /// Catches up with the kernel. Since the last update, the session has made `own` transactions.
     pub(crate) fn update(&mut self, socket: &Socket, own: u32) -> io::Result<()> {
+        // If this update fails, the next one finds no generation, and takes every table for
+        // changed.
         let before = self.generation.take();
         // In this order, the generation includes every transaction whose notifications are
         // consumed.
@@ -78,6 +80,8 @@ impl Revisions {
         if self.generation == before.map(|before| before.wrapping_add(own)) {
             return Ok(());
         }
+
+        // Another process has made a transaction.
         self.ruleset = self.ruleset.wrapping_add(1);
         let is_complete = before.is_some() && notified.generation == self.generation;
         for (name, revision) in &mut self.tables {

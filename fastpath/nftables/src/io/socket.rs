@@ -16,9 +16,11 @@ use nix::sys::socket::{
 use nix::sys::time::{TimeVal, TimeValLike};
 
 use crate::encode::{ACK, Batch, REQUEST};
-use crate::uapi::{NFT_MSG_GETTABLE, NFTA_TABLE_NAME, NFTA_TABLE_OWNER, SUBSYSTEM};
+use crate::uapi::{NFPROTO_UNSPEC, NFT_MSG_GETTABLE, NFTA_TABLE_NAME, NFTA_TABLE_OWNER, SUBSYSTEM};
 use crate::wire::{Attributes, Head, Message, Writer, messages, number};
 
+/// How often to try a dump that concurrent changes keep interrupting.
+pub(crate) const DUMP_ATTEMPTS: usize = 16;
 /// The receive timeout, in seconds.
 const REPLY_TIMEOUT: i64 = 5;
 /// The receive buffer size in bytes, larger than any datagram from the kernel.
@@ -90,7 +92,7 @@ impl Socket {
 
     /// Opens a socket that receives the notifications of the multicast groups in this bitmask.
     pub(crate) fn subscribe(groups: u32) -> io::Result<Self> {
-        let socket = Self::open(0)?;
+        let socket = Self::open(NFPROTO_UNSPEC)?;
         let own: NetlinkAddr = getsockname(socket.descriptor.as_raw_fd())?;
         bind(
             socket.descriptor.as_raw_fd(),
@@ -111,14 +113,19 @@ impl Socket {
         let mut buffer = [0; DATAGRAM / 4];
         let mut result = Ok(());
         for _ in 0..NOTIFICATION_LIMIT {
+            // With `MSG_TRUNC`, a datagram that exceeds the buffer reports its full length.
             let received = recv(
                 self.descriptor.as_raw_fd(),
                 &mut buffer,
                 MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_TRUNC,
             );
             match received.and_then(|length| buffer.get(..length).ok_or(Errno::EMSGSIZE)) {
-                Ok(datagram) => messages(datagram)
-                    .for_each(|message| each(message.kind & 0xff, message.attributes())),
+                Ok(datagram) => {
+                    for message in messages(datagram) {
+                        // The upper byte of the type is the subsystem.
+                        each(message.kind & 0xff, message.attributes());
+                    }
+                }
                 Err(Errno::EAGAIN) => return result,
                 // After an overrun, the kernel drops notifications silently until the queue is
                 // empty.
@@ -158,9 +165,10 @@ impl Socket {
     pub(crate) fn wait_for_other_owner(&self, table: &str) -> io::Result<bool> {
         let own: NetlinkAddr = getsockname(self.descriptor.as_raw_fd())?;
         for _ in 0..OWNER_CHECKS {
-            let owner = match self.get(NFT_MSG_GETTABLE, |request| {
+            let reply = self.get(NFT_MSG_GETTABLE, |request| {
                 request.text(NFTA_TABLE_NAME, table)
-            }) {
+            });
+            let owner = match reply {
                 Err(error) if error.raw_os_error() == Some(libc::ENOENT) => None,
                 found => number(&found?, NFTA_TABLE_OWNER),
             };
@@ -215,17 +223,15 @@ impl Socket {
         fill: impl FnOnce(&mut Attributes<'_>),
         mut each: impl FnMut(&Message<'_>),
     ) -> io::Result<()> {
-        let (kind, flags) = (self.subsystem << 8 | kind, flags | REQUEST);
+        let head = Head {
+            kind: self.subsystem << 8 | kind,
+            flags: flags | REQUEST,
+            family: self.family,
+            resource: 0,
+        };
         let mut writer = Writer::default();
-        writer.message(
-            &Head {
-                kind,
-                flags,
-                family: self.family,
-                resource: 0,
-            },
-            fill,
-        );
+        writer.message(&head, fill);
+
         let mut next_sequence = self.lock();
         let sequence = *next_sequence;
         *next_sequence = writer.renumber(sequence);
@@ -264,7 +270,11 @@ impl Socket {
         let mut failed = 0;
         let done = self.receive(|message| {
             let at = usize::try_from(message.sequence.wrapping_sub(first)).ok()?;
-            match end(message).filter(|_| at < labels.len())? {
+            if at >= labels.len() {
+                // This is a late reply to an earlier request.
+                return None;
+            }
+            match end(message)? {
                 Ok(()) => (at == last).then_some(Ok(())),
                 Err(error) => {
                     failed = at;
@@ -301,8 +311,10 @@ impl Socket {
                 Err(errno) => return Err(errno.into()),
             };
             let datagram = buffer.get(..length).unwrap_or_default();
-            if let Some(end) = messages(datagram).find_map(|message| handle(&message)) {
-                return end;
+            for message in messages(datagram) {
+                if let Some(end) = handle(&message) {
+                    return end;
+                }
             }
         }
     }
@@ -312,8 +324,10 @@ impl Socket {
 /// or else `None`.
 fn end(message: &Message<'_>) -> Option<io::Result<()>> {
     let kind = i32::from(message.kind);
+    if kind != libc::NLMSG_ERROR && kind != libc::NLMSG_DONE {
+        return None;
+    }
     match message.status() {
-        _ if kind != libc::NLMSG_ERROR && kind != libc::NLMSG_DONE => None,
         0 => Some(Ok(())),
         status => Some(Err(io::Error::from_raw_os_error(status.saturating_abs()))),
     }

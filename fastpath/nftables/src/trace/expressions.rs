@@ -4,6 +4,7 @@ use std::cmp::Ordering;
 
 use super::packet::{Bytes, known, name_of, padded};
 use super::{Action, Effect, Packet, extensions};
+use crate::table::status;
 use crate::uapi::*;
 use crate::wire::{attribute, attributes, number, text};
 
@@ -34,11 +35,10 @@ pub(super) fn effect(expressions: &[u8], packet: &Packet, look_up: LookUp<'_>) -
     };
     for (_, expression) in attributes(expressions) {
         let name = text(expression, NFTA_EXPR_NAME).unwrap_or_default();
-        let holds = machine.run(
-            &name,
-            attribute(expression, NFTA_EXPR_DATA).unwrap_or_default(),
-        );
-        if !machine.effect.passes(holds) || machine.effect.action.is_some() {
+        let data = attribute(expression, NFTA_EXPR_DATA).unwrap_or_default();
+        let matches = machine.run(&name, data);
+        let flow = machine.effect.record(matches);
+        if flow.is_break() || machine.effect.action.is_some() {
             break;
         }
     }
@@ -60,14 +60,10 @@ impl Machine<'_> {
             "range" => return self.range(data),
             "lookup" => return self.lookup(data),
             "match" => {
-                let (name, revision) =
-                    (text(data, NFTA_MATCH_NAME)?, number(data, NFTA_MATCH_REV)?);
-                return extensions::matches(
-                    &name,
-                    revision,
-                    attribute(data, NFTA_MATCH_INFO)?,
-                    self.packet,
-                );
+                let name = text(data, NFTA_MATCH_NAME)?;
+                let revision = number(data, NFTA_MATCH_REV)?;
+                let info = attribute(data, NFTA_MATCH_INFO)?;
+                return extensions::matches(&name, revision, info, self.packet);
             }
             // A single packet never exceeds a rate limit.
             "limit" => return Some(number(data, NFTA_LIMIT_FLAGS)? & NFT_LIMIT_F_INV == 0),
@@ -85,6 +81,7 @@ impl Machine<'_> {
             "payload" => self.store(number(data, NFTA_PAYLOAD_DREG)?, payload(data, self.packet)),
             "bitwise" => self.store(number(data, NFTA_BITWISE_DREG)?, self.bitwise(data)),
             _ => {
+                // An unknown expression may have written to any register.
                 self.registers.fill(None);
                 return None;
             }
@@ -100,11 +97,10 @@ impl Machine<'_> {
     fn store(&mut self, register: u32, bytes: Option<Bytes>) {
         let mut bytes = bytes.unwrap_or_else(|| vec![None; REGISTER]);
         bytes.resize(bytes.len().next_multiple_of(4), Some(0));
-        self.registers
-            .iter_mut()
-            .skip(position(register))
-            .zip(bytes)
-            .for_each(|(slot, byte)| *slot = byte);
+        let slots = self.registers.iter_mut().skip(position(register));
+        for (slot, byte) in slots.zip(bytes) {
+            *slot = byte;
+        }
     }
 
     /// Loads packet metadata into `register`. If `register` is `None`, the expression sets metadata
@@ -124,6 +120,7 @@ impl Machine<'_> {
         }
     }
 
+    /// Compares a register with `value`. Returns `None` if an unknown byte would decide.
     fn order(&self, register: u32, value: &[u8]) -> Option<Ordering> {
         for (found, wanted) in self.read(register).iter().zip(value) {
             if (*found)? != *wanted {
@@ -153,18 +150,12 @@ impl Machine<'_> {
     }
 
     fn bitwise(&self, data: &[u8]) -> Option<Bytes> {
-        let operands = value(data, NFTA_BITWISE_MASK)?
-            .iter()
-            .zip(value(data, NFTA_BITWISE_XOR)?);
-        let bytes = self
-            .read(number(data, NFTA_BITWISE_SREG)?)
-            .iter()
-            .zip(operands);
-        Some(
-            bytes
-                .map(|(byte, (mask, xor))| Some((*byte)? & mask ^ xor))
-                .collect(),
-        )
+        let mask = value(data, NFTA_BITWISE_MASK)?;
+        let xor = value(data, NFTA_BITWISE_XOR)?;
+        let source = self.read(number(data, NFTA_BITWISE_SREG)?);
+        let bytes = source.iter().zip(mask).zip(xor);
+        let result = bytes.map(|((byte, mask), xor)| byte.map(|byte| byte & mask ^ xor));
+        Some(result.collect())
     }
 
     fn lookup(&mut self, data: &[u8]) -> Option<bool> {
@@ -175,6 +166,7 @@ impl Machine<'_> {
         let inverted = number(data, NFTA_LOOKUP_FLAGS).unwrap_or_default() & NFT_LOOKUP_F_INV != 0;
         match (&found, number(data, NFTA_LOOKUP_DREG)) {
             (Found::Element(data), Some(register)) => self.take(register, data),
+            // The verdict map may accept the packet, so no later drop is certain.
             (Found::Unknown, Some(NFT_REG_VERDICT)) => self.effect.action = Some(Action::Accept),
             (Found::Unknown, Some(register)) => self.store(register, None),
             (Found::Nothing, _) | (_, None) => {}
@@ -218,14 +210,12 @@ fn action(verdict: &[u8]) -> Option<Action> {
 }
 
 fn meta(data: &[u8], packet: &Packet) -> Option<Bytes> {
-    let (input, output) = (packet.input.as_ref(), packet.output.as_ref());
+    let input = packet.input.as_ref();
+    let output = packet.output.as_ref();
     Some(match number(data, NFTA_META_KEY)?.cast_signed() {
         libc::NFT_META_PROTOCOL => known(&packet.ether_type()),
-        libc::NFT_META_NFPROTO => known(&[if packet.ipv6 {
-            NFPROTO_IPV6
-        } else {
-            NFPROTO_IPV4
-        }]),
+        libc::NFT_META_NFPROTO if packet.ipv6 => known(&[NFPROTO_IPV6]),
+        libc::NFT_META_NFPROTO => known(&[NFPROTO_IPV4]),
         libc::NFT_META_L4PROTO => known(&[packet.transport as u8]),
         libc::NFT_META_MARK if !packet.marked => word(0),
         libc::NFT_META_PKTTYPE if packet.bridge.is_none() => known(&[libc::PACKET_HOST]),
@@ -246,7 +236,7 @@ fn ct(data: &[u8], packet: &Packet) -> Option<Bytes> {
         libc::NFT_CT_STATE => Some(word(packet.state())),
         libc::NFT_CT_DIRECTION => Some(known(&[packet.is_reply.into()])),
         libc::NFT_CT_STATUS if !packet.is_reply => {
-            Some(word(if packet.translated { IPS_DST_NAT } else { 0 }))
+            Some(word(if packet.translated { status::DNAT } else { 0 }))
         }
         libc::NFT_CT_MARK if !packet.marked => Some(word(0)),
         _ => None,
@@ -259,7 +249,9 @@ fn route(data: &[u8], packet: &Packet) -> Option<Bytes> {
     let of_source = flags & NFTA_FIB_F_SADDR != 0;
     match number(data, NFTA_FIB_RESULT)? {
         NFT_FIB_RESULT_ADDRTYPE => {
-            Some(word(packet.address_types()[usize::from(!of_source)].into()))
+            let [source, destination] = packet.address_types();
+            let address_type = if of_source { source } else { destination };
+            Some(word(address_type.into()))
         }
         NFT_FIB_RESULT_OIF
             if of_source && flags & NFTA_FIB_F_IIF != 0 && !packet.has_route_back =>
@@ -277,11 +269,7 @@ fn payload(data: &[u8], packet: &Packet) -> Option<Bytes> {
         NFT_PAYLOAD_TRANSPORT_HEADER => packet.transport_header(),
         _ => return None,
     };
-    let size = |kind| usize::try_from(number(data, kind)?).ok();
-    Some(
-        header
-            .get(size(NFTA_PAYLOAD_OFFSET)?..)?
-            .get(..size(NFTA_PAYLOAD_LEN)?)?
-            .to_vec(),
-    )
+    let offset = usize::try_from(number(data, NFTA_PAYLOAD_OFFSET)?).ok()?;
+    let length = usize::try_from(number(data, NFTA_PAYLOAD_LEN)?).ok()?;
+    Some(header.get(offset..)?.get(..length)?.to_vec())
 }

@@ -2,11 +2,19 @@
 //! `linux/netfilter/xt_*.h`.
 
 use super::{Action, Effect, Packet};
-use crate::uapi::XT_CONNTRACK_DNAT;
-use crate::uapi::{XT_CONNTRACK_STATE, XT_PHYSDEV_OP_BRIDGED};
+use crate::uapi::{
+    CONNTRACK_INVERT_FLAGS, CONNTRACK_MATCH_FLAGS, CONNTRACK_STATE_MASK, XT_CONNTRACK_DNAT,
+    XT_CONNTRACK_STATE, XT_PHYSDEV_OP_BRIDGED,
+};
 
 /// `XT_CONNTRACK_STATE_ALIAS`: the `conntrack` match was written as `-m state`.
 const STATE_ALIAS: u16 = 1 << 13;
+const XT_TCP_INV_FLAGS: u8 = 4;
+const XT_RPFILTER_LOOSE: u8 = 1;
+const XT_RPFILTER_INVERT: u8 = 8;
+/// The two sides of a packet, in the order in which the structs and [`Packet::ports`] list them.
+const SOURCE: usize = 0;
+const DESTINATION: usize = 1;
 
 pub(super) fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
     Some(u16::from_ne_bytes(*bytes.get(at..)?.first_chunk()?))
@@ -19,47 +27,62 @@ pub(super) fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
 /// Whether the packet matches the xtables match `name`, or `None` if that cannot be determined.
 pub(super) fn matches(name: &str, revision: u32, info: &[u8], packet: &Packet) -> Option<bool> {
     match (name, revision) {
+        // A single packet never exceeds a rate limit.
         ("comment" | "limit", _) => Some(true),
         ("state", 0) => Some(u32_at(info, 0)? & packet.state() != 0),
         ("conntrack", 2 | 3) => conntrack(info, packet),
         ("udp", 0) => ports(info, *info.get(8)?, packet),
         ("tcp", 0) => {
             let [option, mask, flags, inverted] = *info.get(8..)?.first_chunk()?;
-            let has_flags = (packet.tcp_flags() & mask == flags) != (inverted & 4 != 0);
+            let has_flags =
+                (packet.tcp_flags() & mask == flags) != (inverted & XT_TCP_INV_FLAGS != 0);
             (option == 0).then_some(has_flags && ports(info, inverted, packet)?)
         }
         ("multiport", 1) => multiport(info, packet),
-        ("addrtype", 1) => {
-            let side = |side: usize| {
-                let (wanted, inverted) =
-                    (u16_at(info, 2 * side)?, u32_at(info, 4)? >> side & 1 == 1);
-                Some(wanted == 0 || (wanted >> packet.address_types()[side] & 1 == 1) != inverted)
-            };
-            Some(side(0)? && side(1)?)
-        }
+        ("addrtype", 1) => address_types(info, packet),
         ("mark" | "connmark", 1) if !packet.marked => {
-            let (mark, inverted) = (u32_at(info, 0)?, *info.get(8)? != 0);
+            let mark = u32_at(info, 0)?;
+            let inverted = *info.get(8)? != 0;
             Some((mark == 0) != inverted)
         }
         ("pkttype", 0) => {
-            let (kind, inverted) = (u32_at(info, 0)?, u32_at(info, 4)? != 0);
+            let kind = u32_at(info, 0)?;
+            let inverted = u32_at(info, 4)? != 0;
             Some((kind == u32::from(libc::PACKET_HOST)) != inverted)
         }
         ("physdev", 0) => {
             let [inverted, asked] = *info.get(64..)?.first_chunk()?;
-            (asked == XT_PHYSDEV_OP_BRIDGED)
-                .then_some((packet.input == packet.output) != (inverted != 0))
+            let is_bridged = packet.input == packet.output;
+            (asked == XT_PHYSDEV_OP_BRIDGED).then_some(is_bridged != (inverted != 0))
         }
         ("rpfilter", 0) => {
-            let (loose, inverted) = (info.first()? & 1 != 0, info.first()? & 8 != 0);
+            let flags = *info.first()?;
+            let loose = flags & XT_RPFILTER_LOOSE != 0;
+            let inverted = flags & XT_RPFILTER_INVERT != 0;
+            // A loose check may still find a route by another interface.
             (packet.has_route_back || !loose).then_some(packet.has_route_back != inverted)
         }
         _ => None,
     }
 }
 
+/// `struct xt_addrtype_info_v1` has a bitmask of types for each side, and then their inversion
+/// bits.
+fn address_types(info: &[u8], packet: &Packet) -> Option<bool> {
+    let matches = |side: usize| {
+        let wanted = u16_at(info, 2 * side)?;
+        let inverted = u32_at(info, 4)? >> side & 1 == 1;
+        let has_type = wanted >> packet.address_types()[side] & 1 == 1;
+        Some(wanted == 0 || has_type != inverted)
+    };
+    Some(matches(SOURCE)? && matches(DESTINATION)?)
+}
+
+/// Evaluates `--ctstate`. Any further option leaves the result unknown, unless the state differs.
 fn conntrack(info: &[u8], packet: &Packet) -> Option<bool> {
-    let (asked, inverted, states) = (u16_at(info, 146)?, u16_at(info, 148)?, u16_at(info, 150)?);
+    let asked = u16_at(info, CONNTRACK_MATCH_FLAGS)?;
+    let inverted = u16_at(info, CONNTRACK_INVERT_FLAGS)?;
+    let states = u16_at(info, CONNTRACK_STATE_MASK)?;
     let is_translated = packet.translated && states & XT_CONNTRACK_DNAT != 0;
     let has_state = (is_translated || u32::from(states) & packet.state() != 0)
         != (inverted & XT_CONNTRACK_STATE != 0);
@@ -75,11 +98,14 @@ fn ports(info: &[u8], inverted: u8, packet: &Packet) -> Option<bool> {
         let range = u16_at(info, 4 * side)?..=u16_at(info, 4 * side + 2)?;
         Some(range.contains(&packet.ports[side]) != (inverted >> side & 1 == 1))
     };
-    Some(side(0)? && side(1)?)
+    Some(side(SOURCE)? && side(DESTINATION)?)
 }
 
+/// `struct xt_multiport_v1` has the side, the count, 15 ports, 15 flags for those that begin a
+/// range, and the inversion flag.
 fn multiport(info: &[u8], packet: &Packet) -> Option<bool> {
     let [side, count] = info.first_chunk()?.map(usize::from);
+    // The third value of `side` means either port.
     let ports = packet.ports.get(side..=side).unwrap_or(&packet.ports);
     let mut found = false;
     for first in 0..count {

@@ -20,6 +20,12 @@ const EXTENSION_HEADER: usize = 32;
 const DROP: i32 = -1;
 const RETURN: i32 = -5;
 
+/// The offsets of `valid_hooks`, `hook_entry` and `underflow` in `struct ipt_getinfo`. The last two
+/// are arrays that locate the first entry and the policy of each built-in chain.
+const VALID_HOOKS: usize = 32;
+const HOOK_ENTRY: usize = 36;
+const UNDERFLOW: usize = 56;
+
 /// The byte offsets of the fields in `ipt_entry` or `ip6t_entry`.
 #[derive(Debug, PartialEq, Eq)]
 struct Layout {
@@ -67,10 +73,13 @@ impl LegacyTable {
             chains: BTreeMap::new(),
             starts: BTreeMap::new(),
         };
-        let (name, hooks) = (until_zero(info), u32_at(info, 32)?);
+
+        let name = until_zero(info);
+        let hooks = u32_at(info, VALID_HOOKS)?;
         let position = |at| usize::try_from(u32_at(info, at)?).ok();
         for number in (0..BUILT_IN.len()).filter(|number| hooks >> number & 1 == 1) {
-            let (start, policy) = (position(36 + 4 * number)?, position(56 + 4 * number)?);
+            let start = position(HOOK_ENTRY + 4 * number)?;
+            let policy = position(UNDERFLOW + 4 * number)?;
             let (_, verdict) = table.target(entries.get(policy..)?)?;
             table.starts.insert(start, BUILT_IN[number].to_owned());
             table.bases.push(BaseChain {
@@ -87,10 +96,13 @@ impl LegacyTable {
                 accepts: u32_at(verdict, 0)?.cast_signed() != DROP,
             });
         }
+
         let mut at = 0;
         while at < entries.len() {
+            // The entry's length (`next_offset`) follows `target_offset`.
             let next = at + usize::from(u16_at(entries, at + layout.target_offset + 2)?);
             let mut entry = entries.get(at..next)?.to_vec();
+            // Without the counters, two reads of an unchanged table compare equal.
             entry
                 .get_mut(layout.matches - COUNTERS..layout.matches)?
                 .fill(0);
@@ -118,10 +130,10 @@ impl LegacyTable {
     /// Evaluates an entry for a packet. `None` if it does not match.
     pub(super) fn effect(&self, entry: &[u8], packet: &Packet) -> Option<Effect> {
         let mut effect = Effect::default();
-        self.conditions(entry, packet)?
-            .into_iter()
-            .all(|condition| effect.passes(condition))
-            .then_some(())?;
+        for condition in self.conditions(entry, packet)? {
+            effect.record(condition).continue_value()?;
+        }
+
         let (target, data) = self.target(entry)?;
         if !target.is_empty() {
             extensions::target(&target, &mut effect);
@@ -146,6 +158,7 @@ impl LegacyTable {
         Some(effect)
     }
 
+    /// Returns the result of each match of an entry, with `None` for an unknown one.
     fn conditions(&self, entry: &[u8], packet: &Packet) -> Option<Vec<Option<bool>>> {
         let Layout {
             address_length,
@@ -155,29 +168,24 @@ impl LegacyTable {
             ..
         } = *self.layout;
         let [flags, inverted] = *entry.get(flags..)?.first_chunk()?;
+        // An entry begins with two addresses and their masks, and two interface names and theirs.
         let names = 4 * address_length;
         let protocol = u16_at(entry, names + 4 * libc::IFNAMSIZ)?;
+        let input = name_of(packet.input.as_ref());
+        let output = name_of(packet.output.as_ref());
+        let source = packet.address(packet.source);
+        let destination = packet.address(packet.destination);
+        let only_fragments = !packet.ipv6 && flags & 1 != 0;
+        let has_protocol = protocol == 0 || protocol == packet.transport as u16;
+
         // Each built-in match, with its `IPT_INV_*` bit.
         let built_in = [
-            (equals(entry, names, &name_of(packet.input.as_ref())), 0x01),
-            (
-                equals(
-                    entry,
-                    names + libc::IFNAMSIZ,
-                    &name_of(packet.output.as_ref()),
-                ),
-                0x02,
-            ),
-            (equals(entry, 0, &packet.address(packet.source)), 0x08),
-            (
-                equals(entry, address_length, &packet.address(packet.destination)),
-                0x10,
-            ),
-            (Some(packet.ipv6 || flags & 1 == 0), 0x20), // only for fragments
-            (
-                Some(protocol == 0 || protocol == packet.transport as u16),
-                0x40,
-            ),
+            (equals(entry, names, &input), 0x01),
+            (equals(entry, names + libc::IFNAMSIZ, &output), 0x02),
+            (equals(entry, 0, &source), 0x08),
+            (equals(entry, address_length, &destination), 0x10),
+            (Some(!only_fragments), 0x20),
+            (Some(has_protocol), 0x40),
         ];
         let mut conditions = built_in
             .map(|(holds, bit)| Some(holds? != (inverted & bit != 0)))
@@ -221,7 +229,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn arbitrary_bytes_cause_no_panic_or_endless_loop(entries in vec(prop_oneof![Just(0), any::<u8>()], 0..600)) {
+        fn arbitrary_bytes_cause_no_panic_or_endless_loop(
+            entries in vec(prop_oneof![Just(0), any::<u8>()], 0..600),
+        ) {
             let mut info = [0; 84];
             info[32] = 2;
             let _ = LegacyTable::parse(Family::Ipv4, &info, &entries);

@@ -2,6 +2,9 @@
 
 use std::net::IpAddr;
 
+use crate::ether_type::{IPV4, IPV6};
+use crate::table::state;
+
 /// A byte string in which `None` stands for an unknown byte.
 pub(super) type Bytes = Vec<Option<u8>>;
 
@@ -77,7 +80,11 @@ impl Packet {
 
     /// Returns the packet's `ct state` bit: `established` for a reply, otherwise `new`.
     pub(super) fn state(&self) -> u32 {
-        if self.is_reply { 2 } else { 8 }
+        if self.is_reply {
+            state::ESTABLISHED
+        } else {
+            state::NEW
+        }
     }
 
     /// Returns the TCP flags: SYN for the first packet, and SYN-ACK for the reply.
@@ -86,11 +93,8 @@ impl Packet {
     }
 
     pub(super) fn ether_type(&self) -> [u8; 2] {
-        if self.ipv6 {
-            [0x86, 0xdd]
-        } else {
-            [0x08, 0x00]
-        }
+        let ether_type = if self.ipv6 { IPV6 } else { IPV4 };
+        ether_type.to_be_bytes()
     }
 
     /// The address types (`RTN_*`) of the source and the destination.
@@ -117,6 +121,7 @@ impl Packet {
     }
 
     pub(super) fn network_header(&self) -> Bytes {
+        // Of the bytes before the addresses, only that of the protocol is known.
         let (before_addresses, protocol) = if self.ipv6 { (8, 6) } else { (12, 9) };
         let mut start = vec![None; before_addresses];
         start[protocol] = Some(self.transport as u8);
@@ -129,6 +134,7 @@ impl Packet {
     }
 
     pub(super) fn transport_header(&self) -> Bytes {
+        // The sequence numbers and the header length lie between the ports and TCP's flags.
         let flags = (self.transport == Transport::Tcp).then(|| self.tcp_flags());
         [
             known(self.ports.map(u16::to_be_bytes).as_flattened()),

@@ -33,12 +33,9 @@ impl Ruleset {
     /// Returns the ruleset generation, which every nftables transaction changes. `None` without
     /// nf_tables.
     pub fn generation() -> Option<u32> {
-        decode::generation(
-            &Socket::open(NFPROTO_INET)
-                .ok()?
-                .get(NFT_MSG_GETGEN, |_| {})
-                .ok()?,
-        )
+        let socket = Socket::open(NFPROTO_INET).ok()?;
+        let reply = socket.get(NFT_MSG_GETGEN, |_| {}).ok()?;
+        decode::generation(&reply)
     }
 
     /// Finds the base chains of the `legacy` tables and of nftables. `wanted` filters the nftables
@@ -55,17 +52,7 @@ impl Ruleset {
         if Self::generation().is_some() {
             for family in [Family::Inet, Family::Ipv4, Family::Ipv6, Family::Bridge] {
                 let socket = Socket::open(encode::family(family))?;
-                let mut tables = Vec::new();
-                socket.dump(
-                    NFT_MSG_GETTABLE,
-                    |_| {},
-                    |table| {
-                        let is_active = decode::table(table) & NFT_TABLE_F_DORMANT == 0;
-                        tables.extend(
-                            text(table, NFTA_TABLE_NAME).filter(|name| is_active && wanted(name)),
-                        );
-                    },
-                )?;
+                let tables = active_tables(&socket, &wanted)?;
                 if !tables.is_empty() {
                     socket.dump(
                         NFT_MSG_GETCHAIN,
@@ -103,17 +90,18 @@ impl Ruleset {
         };
         let mut bases = self.bases.clone();
         bases.retain(|base| hooks.contains(&base.hook) && families.contains(&base.family));
-        let (mut packet, mut drops) = (packet.clone(), Vec::new());
+
+        // The chains share one packet, because a mark that one sets is seen by the next.
+        let mut packet = packet.clone();
+        let mut drops = Vec::new();
         for base in &bases {
-            drops.extend(
-                Walk {
-                    rules: self,
-                    base,
-                    packet: &mut packet,
-                    outcomes: BTreeMap::new(),
-                }
-                .run()?,
-            );
+            let walk = Walk {
+                rules: self,
+                base,
+                packet: &mut packet,
+                outcomes: BTreeMap::new(),
+            };
+            drops.extend(walk.run()?);
         }
         Ok(drops)
     }
@@ -160,6 +148,8 @@ impl Ruleset {
         }
     }
 
+    /// Asks the kernel for one element of a set. Returns `None` if the key has an unknown byte, or
+    /// the request fails.
     fn look_up(&self, base: &BaseChain, set: &str, key: &[Option<u8>]) -> Option<Found> {
         let socket = self.sockets.get(&base.family)?;
         let about = socket.get(NFT_MSG_GETSET, |request| {
@@ -177,10 +167,12 @@ impl Ruleset {
                 });
             })
         };
-        let reply = match get(&|element| {
-            element.nest(NFTA_SET_ELEM_KEY, |it| it.put(NFTA_DATA_VALUE, &key))
-        }) {
+
+        let exact =
+            get(&|element| element.nest(NFTA_SET_ELEM_KEY, |data| data.put(NFTA_DATA_VALUE, &key)));
+        let reply = match exact {
             Ok(reply) => Ok(reply),
+            // The set may still have a catch-all element (`*`).
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 get(&|element| element.number(NFTA_SET_ELEM_FLAGS, NFT_SET_ELEM_CATCHALL))
             }
@@ -189,16 +181,27 @@ impl Ruleset {
         let Ok(reply) = reply else {
             return Some(Found::Nothing);
         };
-        let element = attribute(
-            attribute(&reply, NFTA_SET_ELEM_LIST_ELEMENTS)?,
-            NFTA_LIST_ELEM,
-        )?;
-        Some(Found::Element(
-            attribute(element, NFTA_SET_ELEM_DATA)
-                .unwrap_or_default()
-                .to_vec(),
-        ))
+        let list = attribute(&reply, NFTA_SET_ELEM_LIST_ELEMENTS)?;
+        let element = attribute(list, NFTA_LIST_ELEM)?;
+        let data = attribute(element, NFTA_SET_ELEM_DATA).unwrap_or_default();
+        Some(Found::Element(data.to_vec()))
     }
+}
+
+/// Lists the `wanted` tables of the socket's family that are not dormant.
+fn active_tables(socket: &Socket, wanted: impl Fn(&str) -> bool) -> io::Result<Vec<String>> {
+    let mut tables = Vec::new();
+    let add = |table: &[u8]| {
+        let is_active = decode::table(table) & NFT_TABLE_F_DORMANT == 0;
+        if let Some(name) = text(table, NFTA_TABLE_NAME)
+            && is_active
+            && wanted(&name)
+        {
+            tables.push(name);
+        }
+    };
+    socket.dump(NFT_MSG_GETTABLE, |_| {}, add)?;
+    Ok(tables)
 }
 
 /// Decodes a chain message. Returns `None` unless it describes a non-NAT base chain in one of
