@@ -5,7 +5,7 @@
 //! the doomed packet with a hash of the comment:
 //!
 //! ```text
-//! set dropped-ports { type ifname . mark; flags dynamic,timeout }        (and two sets for addresses)
+//! set dropped-ports { type ifname . mark; flags dynamic,timeout }     # and two sets for addresses
 //!
 //! … counter meta mark set <hash> goto drop-by-iifname comment "<reason>"
 //!

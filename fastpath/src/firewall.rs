@@ -2,7 +2,7 @@
 //! other programs' rules.
 //!
 //! ```text
-//! host_rules        masquerade, anti-spoofing and rate limits on local ports, and the host's FORWARD chain
+//! host_rules        masquerade, anti-spoofing, rate limits, and the host's FORWARD chain
 //! conntrack_limits  conntrack limits for each container
 //! invalid           protects translated connections from packets that conntrack calls invalid
 //! tables            the list of Weft's tables, in the order in which they are written

@@ -79,13 +79,8 @@ impl Nat {
             .values()
             .map(|container| container.ports.len())
             .sum();
-        Table::plan(
-            wanted
-                .as_ref()
-                .zip(Some(format!("{count} published ports").as_str())),
-            found,
-            WHAT,
-        )
+        let summary = format!("{count} published ports");
+        Table::plan(wanted.as_ref(), found, WHAT, &summary)
     }
 
     fn translations(&self) -> impl Iterator<Item = Translation> {

@@ -8,7 +8,9 @@
 //! through the sleeve port:
 //!
 //! ```text
-//!  container ── bridge ── weft-vx ─[leave]─► eth0 ════ eth0 ─[arrive]─► weft-io ── weft-sl ── bridge ── container
+//!  container ── bridge ── weft-vx ─[leave]──────────────► eth0
+//!                                                          ║
+//!  container ── bridge ── weft-sl ── weft-io ◄─[arrive]── eth0
 //! ```
 //!
 //! Neither host's IP stack sees the packet. Network policies, anti-spoofing, source addresses and
@@ -18,8 +20,9 @@
 //!
 //! ```text
 //! table netdev weft-<bridge> {
-//!   map next        { type ipv4_addr . ether_addr : ether_addr }   the next hop of each remote container
-//!   set neighbours  { type ether_addr }                            hosts whose packets are accepted
+//!   # the next hop of each remote container
+//!   map next        { type ipv4_addr . ether_addr : ether_addr }
+//!   set neighbours  { type ether_addr }            # hosts whose packets are accepted
 //!
 //!   chain leave {
 //!     type filter hook egress device weft-vx priority 0; policy accept;
@@ -31,9 +34,10 @@
 //!     ip daddr != <range> accept
 //!     ether type != ip accept
 //!     ether saddr != @neighbours accept
-//!     ip saddr <first> ip daddr <last>   a probe: swap the addresses, fwd to eth0
-//!     ip saddr <last> ip daddr <first>   a probe reply: fwd to weft-io, for the router
-//!     ip saddr <range> ether daddr set 0a:58:<ip daddr> ether saddr set 0a:58:<ip saddr> fwd to weft-io
+//!     ip saddr <first> ip daddr <last>             # a probe: swap the addresses, fwd to eth0
+//!     ip saddr <last> ip daddr <first>             # a probe reply: fwd to weft-io, for the router
+//!     ip saddr <range> ether daddr set 0a:58:<ip daddr>
+//!       ether saddr set 0a:58:<ip saddr> fwd to weft-io
 //!   }
 //! }
 //! ```
@@ -128,17 +132,20 @@ impl NativeRouting {
     /// to it are routed natively. Container traffic is routed natively only if the peer's next hop
     /// is marked as `used`.
     pub fn add(&mut self, id: RemoteId, remote: &Remote) {
-        let Some(hop) = remote
-            .native
-            .filter(|hop| !hop.mac.is_multicast() && hop.mac != MacAddr::ZERO)
-        else {
+        let Some(hop) = remote.native else { return };
+        if hop.mac.is_multicast() || hop.mac == MacAddr::ZERO {
             return;
-        };
+        }
         self.neighbours.insert(hop.mac);
         let [_, last] = probe_addresses(self.range);
         self.next.insert((last, MacAddr::vxlan_of(id.0)), hop.mac);
-        for (mac, addresses) in remote.endpoints.iter().filter(|_| hop.used) {
+        if !hop.used {
+            return;
+        }
+
+        for (mac, addresses) in &remote.endpoints {
             for address in addresses {
+                // The receiver derives the MAC address from the IPv4 address.
                 if let IpAddr::V4(address) = address.to_canonical()
                     && self.range.contains(&address)
                     && MacAddr::from_ip(address) == *mac
@@ -168,7 +175,7 @@ impl NativeRouting {
             sets: state.sets(),
             ..Table::default()
         });
-        Table::plan(Some((&after, "")), Some(&before), WHAT)
+        Table::plan(Some(&after), Some(&before), WHAT, "")
     }
 
     /// Builds the nftables table.
@@ -186,29 +193,18 @@ impl NativeRouting {
                 rules,
             }
         };
-        let chains = [
-            (
-                "leave",
-                chain(
-                    pipeline::NATIVE_LEAVE,
-                    bridge.vxlan(Underlay::V4),
-                    vec![self.leave(redirects)],
-                ),
-            ),
-            (
-                "arrive",
-                chain(
-                    pipeline::NATIVE_ARRIVE,
-                    self.interface.clone(),
-                    self.arrive(redirects),
-                ),
-            ),
-        ];
-        Table {
-            flags: 0,
-            chains: chains.map(|(name, chain)| (name.to_owned(), chain)).into(),
+        let vxlan = bridge.vxlan(Underlay::V4);
+        let nic = self.interface.clone();
+        let leave = chain(pipeline::NATIVE_LEAVE, vxlan, vec![self.leave(redirects)]);
+        let arrive = chain(pipeline::NATIVE_ARRIVE, nic, self.arrive(redirects));
+
+        let mut table = Table {
             sets: self.sets(),
-        }
+            ..Table::default()
+        };
+        table.add_chain("leave", leave);
+        table.add_chain("arrive", arrive);
+        table
     }
 
     fn leave(&self, redirects: Redirects) -> Rule {
@@ -283,17 +279,13 @@ pub(crate) fn table_id(bridge: &BridgeName) -> TableId {
 
 /// Returns the MAC addresses from which this table accepts natively routed packets.
 pub(crate) fn neighbours(table: &Table) -> BTreeSet<MacAddr> {
-    let elements = table
-        .sets
-        .get(NEIGHBOURS)
-        .into_iter()
-        .flat_map(|set| set.elements.iter());
-    let mac = |element: Element| {
-        if let Element::Mac(octets) = element {
-            Some(MacAddr::new(octets))
-        } else {
-            None
+    let mut macs = BTreeSet::new();
+    if let Some(set) = table.sets.get(NEIGHBOURS) {
+        for element in set.elements.iter() {
+            if let Element::Mac(octets) = element {
+                macs.insert(MacAddr::new(octets));
+            }
         }
-    };
-    elements.filter_map(mac).collect()
+    }
+    macs
 }

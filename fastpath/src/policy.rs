@@ -7,27 +7,30 @@
 //! the port of every container that has no permit (see `permits` and `gateway`).
 //!
 //! ```text
-//! map egress-4-to    { type ipv4_addr : verdict }     from the address of each isolated container to its egress chain
-//! map ingress-4-to   …                                and its ingress chain, for packets from client to server
-//! map egress-4-back  …                                the same for replies
-//! map ingress-4-back …                                (and four more maps for IPv6)
+//! # from the address of each isolated container to its egress chain
+//! map egress-4-to    { type ipv4_addr : verdict }
+//! map ingress-4-to   …                  # and its ingress chain, for packets from client to server
+//! map egress-4-back  …                  # the same for replies
+//! map ingress-4-back …                  # and four more maps for IPv6
 //!
 //! chain forward {
 //!   type filter hook forward priority 0; policy accept;
-//!   iifname != @bridges oifname != @bridges accept    our bridge, and others with isolated containers
-//!   jump evaluate                                     on our bridge, once per allowed connection (see `marks`)
+//!   # our bridge, and others with isolated containers
+//!   iifname != @bridges oifname != @bridges accept
+//!   jump evaluate                       # on our bridge, once per allowed connection (see `marks`)
 //! }
 //! chain output {
 //!   type filter hook output priority 0; policy accept;
-//!   ip daddr @backends-4 ct state new,established ct direction original jump ends-to   remote backends of a VIP
+//!   # remote backends of a VIP
+//!   ip daddr @backends-4 ct state new,established ct direction original jump ends-to
 //!   fib saddr type local accept
-//!   ct state new,established ct direction original jump ends-to                       forwarded by IPVS
+//!   ct state new,established ct direction original jump ends-to  # forwarded by IPVS
 //! }
 //! chain evaluate {
-//!   ip saddr . ip daddr @itself-4 jump hairpin        (see `hairpin`)
-//!   icmpv6 type 135-136 ip6 hoplimit 255 … accept     neighbour discovery (see `icmp`)
-//!   icmp ct state related goto error-4                ICMP errors (see `icmp`)
-//!   ct label 127 goto midstream                       the initiator is unknown (see `midstream`)
+//!   ip saddr . ip daddr @itself-4 jump hairpin  # see `hairpin`
+//!   icmpv6 type 135-136 ip6 hoplimit 255 … accept  # neighbour discovery (see `icmp`)
+//!   icmp ct state related goto error-4  # ICMP errors (see `icmp`)
+//!   ct label 127 goto midstream         # the initiator is unknown (see `midstream`)
 //!   ct direction reply goto ends-back
 //!   goto ends-to
 //! }
@@ -39,8 +42,8 @@
 //!   ip daddr vmap @egress-4-back
 //!   ip saddr vmap @ingress-4-back
 //! }
-//! chain deny-ingress-4-to {                           every rule that denies a connection continues here
-//!   …                                                 records the connection (see `denied`)
+//! chain deny-ingress-4-to {             # every rule that denies a connection continues here
+//!   …                                   # records the connection (see `denied`)
 //!   drop
 //! }
 //! ```
@@ -66,8 +69,7 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use weft_nftables::field::{Field, TH_DPORT, TH_SPORT};
 use weft_nftables::{
-    Chain, Element, Family, IpVersion, Key, Rule, RuleBuilder, Set, Table, TableChange, TableId,
-    state,
+    Chain, Element, Family, IpVersion, Rule, RuleBuilder, Set, Table, TableChange, TableId, state,
 };
 use weft_policy::{Direction, Policies};
 
@@ -191,6 +193,7 @@ impl Enforcement {
             .collect();
         chains.assign(&mut isolated, Direction::Ingress);
         chains.assign(&mut isolated, Direction::Egress);
+
         let mut elsewhere: Vec<_> = backends
             .iter()
             .map(|one| Isolated::new(None, one))
@@ -231,8 +234,10 @@ impl Enforcement {
                 set.key == IpVersion::of(address).key()
                     && set.elements.contains(&element) != belongs
             });
-            if is_outdated
-                && let Some([packets, _]) = &mut Arc::make_mut(self).tables
+            if !is_outdated {
+                continue;
+            }
+            if let Some([packets, _]) = &mut Arc::make_mut(self).tables
                 && let Some(set) = packets.sets.get_mut(name)
             {
                 changed += 1;
@@ -299,9 +304,8 @@ impl Enforcement {
     /// Returns the `inet` table to write, with a fresh conntrack mark for cached verdicts. `None`
     /// if there is nothing to enforce.
     pub fn packets_to_write(&self) -> Option<Table> {
-        self.tables
-            .as_ref()
-            .map(|[packets, _]| self.marks.add_to(packets, &self.bridge))
+        let [packets, _] = self.tables.as_ref()?;
+        Some(self.marks.add_to(packets, &self.bridge))
     }
 
     /// Whether no rule evaluates packets. Ports without a permit may still be closed.
@@ -323,14 +327,15 @@ impl Enforcement {
     /// Returns the changes that bring the `inet` table to the desired state; none if it is up to
     /// date.
     pub(crate) fn plan_packets(&self, found: Option<&Table>) -> Vec<TableChange> {
-        match (&self.tables, found) {
-            (Some([wanted, _]), Some(found))
-                if self.marks.is_written(found, wanted, &self.bridge) =>
-            {
-                Vec::new()
-            }
-            _ => self.plan(self.packets_to_write().as_ref(), found, PACKETS),
+        // Each call of `packets_to_write` takes a new mark, so its table always differs from
+        // `found`.
+        if let Some([wanted, _]) = &self.tables
+            && let Some(found) = found
+            && self.marks.is_written(found, wanted, &self.bridge)
+        {
+            return Vec::new();
         }
+        self.plan(self.packets_to_write().as_ref(), found, PACKETS)
     }
 
     /// Returns the changes that bring the `bridge` table to the desired state; none if it is up to
@@ -384,7 +389,7 @@ impl Enforcement {
             self.policies,
             self.count()
         );
-        Table::plan_parts(wanted.map(|table| (table, summary.as_str())), found, what)
+        Table::plan_parts(wanted, found, what, &summary)
     }
 }
 
@@ -485,22 +490,16 @@ fn map(isolated: &[Isolated<'_>], direction: Direction, kind: PacketKind) -> Set
         let Some(chain) = one.chains.get(&direction) else {
             continue;
         };
-        for address in one
-            .member
-            .addresses
-            .iter()
-            .filter(|address| IpVersion::of(**address) == kind.ip)
-        {
-            chains.insert(*address, kind.name(chain));
+        for address in &one.member.addresses {
+            if IpVersion::of(*address) == kind.ip {
+                chains.insert(*address, kind.name(chain));
+            }
         }
     }
-    Set::chains(
-        kind.ip.key(),
-        chains
-            .into_iter()
-            .map(|(address, to)| Element::Chain(address, to))
-            .collect(),
-    )
+    let elements = chains
+        .into_iter()
+        .map(|(address, chain)| Element::Chain(address, chain));
+    Set::chains(kind.ip.key(), elements.collect())
 }
 
 /// Returns a set of bridge names: the Weft bridge, and every other bridge on which an isolated
@@ -509,14 +508,8 @@ fn bridges(ours: &BridgeName, isolated: &[Isolated<'_>]) -> Set {
     let others = isolated
         .iter()
         .flat_map(|one| &one.member.other_ports)
-        .map(|port| port.bridge.clone());
-    Set::new(
-        Key::Interface,
-        others
-            .chain([ours.to_string()])
-            .map(Element::Interface)
-            .collect(),
-    )
+        .map(|port| port.bridge.as_str());
+    Set::interfaces(others.chain([ours.as_str()]))
 }
 
 /// Builds a set with the pairs of addresses between which an isolated container reaches itself.
@@ -532,11 +525,9 @@ fn itself(isolated: &[Isolated<'_>], ip: IpVersion) -> Set {
             .collect();
         pairs.extend(member.addresses.iter().map(|address| (*address, *address)));
         for own in member.addresses.difference(&others) {
-            pairs.extend(
-                others
-                    .iter()
-                    .flat_map(|other| [(*own, *other), (*other, *own)]),
-            );
+            for other in &others {
+                pairs.extend([(*own, *other), (*other, *own)]);
+            }
         }
     }
     let element = |pair| match (ip, pair) {

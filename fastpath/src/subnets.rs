@@ -142,12 +142,18 @@ impl SubnetRoutes {
     /// Numbers the announcers by a hash, so that a number is stable when others come and go.
     fn numbered(&self) -> BTreeMap<MacAddr, u16> {
         let mut taken = BTreeSet::new();
-        let numbered = self.announcers.keys().filter_map(|mac| {
+        let mut numbered = BTreeMap::new();
+        for mac in self.announcers.keys() {
+            // After a collision, all numbers that have a conntrack label are tried before the
+            // others.
             let first = stable_hash(&mac.octets()) % Self::SYMMETRIC;
-            let mut numbers = (first..Self::SYMMETRIC).chain(0..NOWHERE);
-            Some((*mac, numbers.find(|number| taken.insert(*number))?))
-        });
-        numbered.collect()
+            let mut candidates = (first..Self::SYMMETRIC).chain(0..NOWHERE);
+            if let Some(number) = candidates.find(|number| !taken.contains(number)) {
+                taken.insert(number);
+                numbered.insert(*mac, number);
+            }
+        }
+        numbered
     }
 
     /// Returns the target of each subnet, and of each on-link network within one. The longest
@@ -197,12 +203,11 @@ impl Bypassing {
                 .map(|(prefix, target)| (prefix, target.is_remote()))
                 .collect(),
             ranges: subnets.ranges.clone(),
-            masqueraded: subnets
-                .own
-                .keys()
-                .copied()
-                .filter(|_| subnets.masquerades)
-                .collect(),
+            masqueraded: if subnets.masquerades {
+                subnets.own.keys().copied().collect()
+            } else {
+                Vec::new()
+            },
         }
     }
 
@@ -241,6 +246,7 @@ fn longest_match<T: Copy>(table: &BTreeMap<IpNet, T>, prefix: IpNet) -> Option<T
         .find_map(|wider| table.get(&wider).copied())
 }
 
+/// Returns the packet mark for the number of an announcer, [`HERE`] or [`NOWHERE`].
 fn mark(bridge: &BridgeName, number: u16) -> u32 {
     route_marks_of(bridge) | u32::from(number)
 }

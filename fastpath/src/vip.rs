@@ -157,7 +157,9 @@ impl DesiredVips {
 
     fn without_containers(&self) -> Self {
         let mut rest = self.clone();
-        rest.ingress.values_mut().for_each(Vec::clear);
+        for backends in rest.ingress.values_mut() {
+            backends.clear();
+        }
         for egress in rest.egress.values_mut() {
             egress.clients.clear();
         }
@@ -190,18 +192,16 @@ impl DesiredVips {
         else {
             return false;
         };
-        match self.ingress.get(&(flow.destination, protocol)) {
+        let port = (flow.destination, protocol);
+        match self.ingress.get(&port) {
             // An established TCP connection may continue to a backend that is temporarily out of
             // rotation.
             Some(backends) => {
                 protocol != Protocol::Tcp && backends.iter().all(|one| one.address != flow.server)
             }
-            None if protocol == Protocol::Tcp
-                && self.via_owner.contains(&(flow.destination, protocol)) =>
-            {
-                false
-            }
-            None => before.ingress.contains_key(&(flow.destination, protocol)),
+            // The port is still published. Only its new connections go to the owner.
+            None if protocol == Protocol::Tcp && self.via_owner.contains(&port) => false,
+            None => before.ingress.contains_key(&port),
         }
     }
 
@@ -211,7 +211,7 @@ impl DesiredVips {
             .egress
             .iter()
             .find(|(_, egress)| egress.clients.contains_key(&client))?;
-        (!egress.range.contains(&flow.destination.ip()))
-            .then_some((*address, egress.owner == VipOwner::Here))
+        let is_external = !egress.range.contains(&flow.destination.ip());
+        is_external.then_some((*address, egress.owner == VipOwner::Here))
     }
 }

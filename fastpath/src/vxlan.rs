@@ -61,15 +61,10 @@ impl VxlanSettings {
     /// Whether a device with these settings can be changed to `wanted` in place. Some settings are
     /// fixed at creation.
     pub fn can_become(&self, wanted: &Self) -> bool {
-        let fixed = |settings: &Self| {
-            (
-                settings.vni,
-                settings.port,
-                settings.source_ports,
-                settings.checksum,
-            )
-        };
-        fixed(self) == fixed(wanted)
+        self.vni == wanted.vni
+            && self.port == wanted.port
+            && self.source_ports == wanted.source_ports
+            && self.checksum == wanted.checksum
     }
 }
 

@@ -11,18 +11,15 @@ use crate::decode;
 use crate::encode::{self, Batch};
 use crate::error::Error;
 use crate::io::revisions::SharedRevisions;
-use crate::io::socket::{Rejection, Socket};
+use crate::io::socket::{DUMP_ATTEMPTS, Rejection, Socket};
 use crate::table::{Count, Element, Key, Table, TableId, TableState};
 use crate::uapi::{
-    NFT_MSG_GETCHAIN, NFT_MSG_GETRULE, NFT_MSG_GETSET, NFT_MSG_GETSETELEM, NFT_MSG_GETTABLE,
-    NFTA_RULE_TABLE, NFTA_SET_ELEM_LIST_SET, NFTA_SET_ELEM_LIST_TABLE, NFTA_SET_TABLE,
-    NFTA_TABLE_NAME,
+    NFPROTO_UNSPEC, NFT_MSG_GETCHAIN, NFT_MSG_GETRULE, NFT_MSG_GETSET, NFT_MSG_GETSETELEM,
+    NFT_MSG_GETTABLE, NFTA_RULE_TABLE, NFTA_SET_ELEM_LIST_SET, NFTA_SET_ELEM_LIST_TABLE,
+    NFTA_SET_TABLE, NFTA_TABLE_NAME,
 };
 use crate::wire::Attributes;
 
-/// The maximum number of attempts to dump a table while concurrent changes keep interrupting the
-/// dump.
-const ATTEMPTS: usize = 16;
 /// Maximum number of read-and-apply rounds before [`Connection::converge`] gives up.
 const ROUNDS: usize = 4;
 /// `NFT_TABLE_F_OWNER` (Linux 5.12): only one socket can change the table, which is deleted when
@@ -60,7 +57,7 @@ impl Session {
     /// use.
     pub fn open() -> Self {
         Self {
-            socket: Socket::open(0),
+            socket: Socket::open(NFPROTO_UNSPEC),
             revisions: SharedRevisions::open(),
         }
     }
@@ -119,6 +116,12 @@ impl Connection {
         self.socket.as_ref().map_err(Clone::clone)
     }
 
+    /// Returns the cached table; `None` if it is absent, or has not been read.
+    fn cached(&self) -> Option<&Table> {
+        let (_, state) = self.seen.as_ref()?;
+        state.table.as_ref()
+    }
+
     /// Reads the table and applies the changes that `plan` returns, until `plan` returns none.
     /// Returns all applied changes.
     ///
@@ -133,17 +136,13 @@ impl Connection {
         plan: impl Fn(Option<&Table>) -> Vec<TableChange>,
     ) -> Result<Vec<TableChange>, Error> {
         let mut done = Vec::new();
-        let mut open = Error::NotConverged {
+        let mut last_error = Error::NotConverged {
             rounds: ROUNDS,
             first: String::new(),
         };
         for _ in 0..ROUNDS {
             let changes = match self.refresh() {
-                Ok(()) => self
-                    .seen
-                    .as_ref()
-                    .map(|(_, state)| plan(state.table.as_ref()))
-                    .unwrap_or_default(),
+                Ok(()) => plan(self.cached()),
                 Err(error) if error.is(&[libc::EOPNOTSUPP]) && plan(None).is_empty() => {
                     return Ok(done);
                 }
@@ -152,14 +151,12 @@ impl Connection {
             let Some(change) = changes.first() else {
                 return Ok(done);
             };
-            open = Error::NotConverged {
+
+            last_error = Error::NotConverged {
                 rounds: ROUNDS,
                 first: change.to_string(),
             };
-            match transactions(&changes)
-                .iter()
-                .try_for_each(|step| self.apply(step))
-            {
+            match self.apply_in_steps(&changes) {
                 Ok(()) => {
                     for change in &changes {
                         tracing::debug!(%change, "changed the kernel");
@@ -170,12 +167,19 @@ impl Connection {
                 // unknown.
                 Err(error) if error.is_temporary() || error.is(&[libc::ENOENT, libc::EEXIST]) => {
                     tracing::debug!(%error, "nftables update failed; retrying");
-                    open = error;
+                    last_error = error;
                 }
                 Err(error) => return Err(error),
             }
         }
-        Err(open)
+        Err(last_error)
+    }
+
+    fn apply_in_steps(&mut self, changes: &[TableChange]) -> Result<(), Error> {
+        for step in transactions(changes) {
+            self.apply(&step)?;
+        }
+        Ok(())
     }
 
     /// Sets who may change the table, if it exists.
@@ -188,29 +192,26 @@ impl Connection {
             Ownership::Transient => FLAG_OWNER,
             Ownership::Persistent => PROTECTED,
         };
-        let table = self
-            .seen
-            .as_ref()
-            .and_then(|(_, state)| state.table.as_ref());
-        let Some(table) = table.filter(|table| self.protection != wanted && table.flags == 0)
-        else {
+        let Some(table) = self.cached() else {
             return Ok(());
         };
+        // A table with other flags, such as `dormant`, is left for `converge` to replace.
+        if self.protection == wanted || table.flags != 0 {
+            return Ok(());
+        }
+
         let mut batch = Batch::new(&self.table_id);
         if wanted == PROTECTED && self.protection == FLAG_PERSIST {
             batch.add_table(Some(PROTECTED));
         } else {
             // The kernel only lets a socket adopt a table without an owner. Any other change needs
             // a new table.
-            let why = String::new();
-            batch.change(
-                &TableChange::Replace {
-                    what: self.table_id.what,
-                    table: table.clone(),
-                    why,
-                },
-                wanted,
-            );
+            let replace = TableChange::Replace {
+                what: self.table_id.what,
+                table: table.clone(),
+                why: String::new(),
+            };
+            batch.change(&replace, wanted);
         }
         self.seen = None;
         self.transact(batch)?;
@@ -223,15 +224,14 @@ impl Connection {
     /// As [`Self::converge`].
     pub fn remove(&mut self) -> Result<bool, Error> {
         let what = self.table_id.what;
-        Ok(!self
-            .converge(|found| Table::plan(None, found, what))?
-            .is_empty())
+        let changes = self.converge(|found| Table::plan_removal(found, what))?;
+        Ok(!changes.is_empty())
     }
 
     /// Refreshes the cached table. Transient errors are retried, so that a lost netlink reply is
     /// not mistaken for a kernel without nf_tables.
     fn refresh(&mut self) -> Result<(), Error> {
-        for _ in 0..ATTEMPTS {
+        for _ in 0..DUMP_ATTEMPTS {
             match self.refresh_once() {
                 Err(error) if error.is_temporary() => {
                     tracing::debug!(%error, "nftables read failed; retrying")
@@ -258,23 +258,27 @@ impl Connection {
     }
 
     fn refresh_once(&mut self) -> Result<(), Error> {
-        if !self.is_unchanged()? {
-            self.seen = None;
-            let (revision, state, protection) = self.dump()?;
-            // `nft` owns the tables of a saved ruleset until it exits. The kernel then deletes or
-            // releases them, and tells nobody.
+        if self.is_unchanged()? {
+            return Ok(());
+        }
+        self.seen = None;
+        let (revision, state, protection) = self.dump()?;
+
+        // `nft` owns the tables of a saved ruleset until it exits. The kernel then deletes or
+        // releases them, without a notification.
+        if protection & FLAG_OWNER != 0 {
             let failed = |error| Error::new(&self.table_id, "", "take over", &error);
-            if protection & FLAG_OWNER != 0
-                && !self
-                    .socket()?
-                    .wait_for_other_owner(&self.table_id.name)
-                    .map_err(failed)?
-            {
+            let is_ours = self
+                .socket()?
+                .wait_for_other_owner(&self.table_id.name)
+                .map_err(failed)?;
+            if !is_ours {
+                // The dump is outdated. `EINTR` makes `refresh` read the table again.
                 return Err(failed(io::Error::from_raw_os_error(libc::EINTR)));
             }
-            self.seen = Some((revision, state));
-            self.protection = protection;
         }
+        self.seen = Some((revision, state));
+        self.protection = protection;
         Ok(())
     }
 
@@ -286,11 +290,12 @@ impl Connection {
         if changes.is_empty() {
             return Ok(());
         }
+        // After an error the state of the table is unknown, so the cache stays empty.
         let seen = self.seen.take();
         let mut batch = Batch::new(&self.table_id);
-        changes
-            .iter()
-            .for_each(|change| batch.change(change, self.protection));
+        for change in changes {
+            batch.change(change, self.protection);
+        }
         self.transact(batch)?;
         self.remember(seen, changes);
         Ok(())
@@ -301,7 +306,9 @@ impl Connection {
     fn remember(&mut self, before: Option<(u32, TableState)>, changes: &[TableChange]) {
         self.seen = before;
         if let Some((_, state)) = &mut self.seen {
-            changes.iter().for_each(|change| state.after(change));
+            for change in changes {
+                state.after(change);
+            }
         }
     }
 
@@ -315,11 +322,7 @@ impl Connection {
         plan: impl Fn(Option<&Table>) -> Vec<TableChange>,
     ) -> Result<Vec<TableChange>, Error> {
         self.refresh()?;
-        Ok(plan(
-            self.seen
-                .as_ref()
-                .and_then(|(_, state)| state.table.as_ref()),
-        ))
+        Ok(plan(self.cached()))
     }
 
     /// Changes several tables, so that all changes that affect traffic take effect in one
@@ -332,18 +335,24 @@ impl Connection {
             .iter()
             .map(|(_, changes)| transactions(changes))
             .collect();
-        for step in (0..3).filter(|step| steps.iter().any(|steps| !steps[*step].is_empty())) {
-            let seen: Vec<_> = tables
-                .iter_mut()
-                .map(|(connection, _)| connection.seen.take())
-                .collect();
+        for step in 0..3 {
+            if steps.iter().all(|steps| steps[step].is_empty()) {
+                continue;
+            }
+            // As in `apply`, an error leaves the caches empty.
+            let mut seen = Vec::new();
+            for (connection, _) in tables.iter_mut() {
+                seen.push(connection.seen.take());
+            }
+
+            // The connections share one socket, so any of them can send the batch.
             let sender = &*tables[0].0;
             let mut batch = Batch::new(&sender.table_id);
             for ((connection, _), steps) in tables.iter().zip(&steps) {
                 batch.switch_to(&connection.table_id);
-                steps[step]
-                    .iter()
-                    .for_each(|change| batch.change(change, connection.protection));
+                for change in &steps[step] {
+                    batch.change(change, connection.protection);
+                }
             }
             sender.transact(batch)?;
             for (((connection, _), steps), seen) in tables.iter_mut().zip(&steps).zip(seen) {
@@ -363,7 +372,9 @@ impl Connection {
         // Earlier transactions of others must not be mixed up with this one.
         self.revision(0)?;
         self.socket()?.transact(batch).map_err(rejected)?;
-        self.revision(1).map(drop)
+        // Account for our own transaction, so that it does not invalidate any cache.
+        self.revision(1)?;
+        Ok(())
     }
 
     /// Returns the revision of the table, after `own` transactions since the last call.
@@ -387,7 +398,7 @@ impl Connection {
 
     /// Like [`Self::observe`], and also returns the table's flags of protection.
     fn dump(&self) -> Result<(u32, TableState, u32), Error> {
-        for _ in 0..ATTEMPTS {
+        for _ in 0..DUMP_ATTEMPTS {
             let before = self.revision(0)?;
             match self.read() {
                 Ok(mut state) => {
@@ -487,9 +498,10 @@ impl Connection {
     fn read(&self) -> io::Result<TableState> {
         let socket = self.socket.as_ref().map_err(io::Error::from)?;
         let name = self.table_id.name.as_str();
-        let flags = match socket.get(NFT_MSG_GETTABLE, |request| {
+        let reply = socket.get(NFT_MSG_GETTABLE, |request| {
             request.text(NFTA_TABLE_NAME, name)
-        }) {
+        });
+        let flags = match reply {
             Ok(found) => decode::table(&found),
             Err(error) if error.raw_os_error() == Some(libc::ENOENT) => {
                 return Ok(TableState::default());
@@ -516,16 +528,15 @@ impl Connection {
             |request| request.text(NFTA_SET_TABLE, name),
             |found| table.sets.extend(decode::set(found, name)),
         )?;
-        // Skip dynamic sets, whose elements the kernel manages.
-        for (set, found) in table
-            .sets
-            .iter_mut()
-            .filter(|(_, found)| !found.is_dynamic())
-        {
-            self.dump_set(set, |message| {
-                found
-                    .elements
-                    .extend(decode::elements(message, found.key, found.flags))
+
+        for (name, set) in &mut table.sets {
+            // The kernel manages the elements of a dynamic set.
+            if set.is_dynamic() {
+                continue;
+            }
+            self.dump_set(name, |message| {
+                let elements = decode::elements(message, set.key, set.flags);
+                set.elements.extend(elements);
             })?;
         }
         Ok(TableState {
@@ -564,10 +575,10 @@ mod tests {
         };
         let table = Table::default();
         assert_eq!(
-            connection.converge(|found| Table::plan(None, found, "filter")),
+            connection.converge(|found| Table::plan_removal(found, "filter")),
             Ok(vec![])
         );
-        let desired = |found: Option<&Table>| Table::plan(Some((&table, "")), found, "filter");
+        let desired = |found: Option<&Table>| Table::plan(Some(&table), found, "filter", "");
         assert_eq!(connection.converge(desired), Err(missing));
     }
 }

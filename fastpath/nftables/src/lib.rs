@@ -6,12 +6,20 @@
 //! elements.
 //!
 //! ```no_run
-//! use std::collections::BTreeMap;
-//! use weft_nftables::{Connection, Family, TableId, Table};
+//! use weft_nftables::{Connection, Family, Hook, Rule, Table, TableId};
 //!
-//! let mut connection = Connection::open(TableId { family: Family::Inet, name: "mine".into(), what: "my rules" });
-//! let desired = Table { chains: BTreeMap::new(), sets: BTreeMap::new(), flags: 0 };
-//! let changes = connection.converge(|actual| Table::plan(Some((&desired, "nothing yet")), actual, "my rules"))?;
+//! let mut desired = Table::default();
+//! let rules = vec![Rule::new("guests").iifname("guest0").drop()];
+//! desired.add_chain("input", Hook::Input.filter(0, rules));
+//!
+//! let what = "guest filter";
+//! let mut connection = Connection::open(TableId {
+//!     family: Family::Inet,
+//!     name: "guests".into(),
+//!     what,
+//! });
+//! let plan = |actual: Option<&Table>| Table::plan(Some(&desired), actual, what, "one rule");
+//! let changes = connection.converge(plan)?;
 //! for change in changes {
 //!     println!("{change}");
 //! }

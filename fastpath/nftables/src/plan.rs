@@ -3,15 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::change::TableChange;
-use crate::table::{Chain, Element, Set, Table, TableState};
-use crate::uapi::{NFT_SET_ANONYMOUS, NFT_SET_MAP};
+use crate::table::{Element, Set, Table, TableState};
+use crate::uapi::{NFT_SET_ANONYMOUS, NFT_SET_MAP, NFT_TABLE_F_DORMANT};
 
 impl Table {
     /// Describes the first difference from the desired table, ignoring set elements. `None` if
     /// there is none.
-    pub fn difference(&self, desired: &Self) -> Option<String> {
+    fn difference(&self, desired: &Self) -> Option<String> {
         if self.flags != desired.flags {
-            let cause = if self.flags & 1 == 1 {
+            let cause = if self.flags & NFT_TABLE_F_DORMANT != 0 {
                 "it is dormant"
             } else {
                 "its flags differ"
@@ -30,14 +30,23 @@ impl Table {
 }
 
 /// Returns the desired chains or sets that are missing from the actual table.
-fn new<T: Clone>(
+fn missing<T: Clone>(
     desired: &BTreeMap<String, T>,
     actual: &BTreeMap<String, T>,
 ) -> BTreeMap<String, T> {
-    let new = desired
+    desired
         .iter()
-        .filter(|(name, _)| !actual.contains_key(*name));
-    new.map(|(name, part)| (name.clone(), part.clone()))
+        .filter(|(name, _)| !actual.contains_key(*name))
+        .map(|(name, part)| (name.clone(), part.clone()))
+        .collect()
+}
+
+/// Returns the names of the actual chains or sets that are not desired.
+fn unexpected<T>(desired: &BTreeMap<String, T>, actual: &BTreeMap<String, T>) -> BTreeSet<String> {
+    actual
+        .keys()
+        .filter(|name| !desired.contains_key(*name))
+        .cloned()
         .collect()
 }
 
@@ -72,87 +81,82 @@ impl Table {
     /// Returns the changes that turn the actual table into the desired one; `None` stands for an
     /// absent table.
     ///
-    /// If the tables differ in anything but set elements, the whole table is replaced. The string
-    /// paired with the desired table summarises its contents for log messages.
+    /// If the tables differ in anything but set elements, the whole table is replaced. In log
+    /// messages, `what` names the table, and `summary` says what a new one contains.
     pub fn plan(
-        desired: Option<(&Self, &str)>,
+        desired: Option<&Self>,
         actual: Option<&Self>,
         what: &'static str,
+        summary: &str,
     ) -> Vec<TableChange> {
-        match (desired, actual) {
-            (None, None) => Vec::new(),
-            (None, Some(_)) => vec![TableChange::Delete { what }],
-            (Some((table, summary)), None) => {
-                vec![TableChange::Create {
-                    what,
-                    table: table.clone(),
-                    summary: summary.to_owned(),
-                }]
-            }
-            (Some((table, _)), Some(actual)) => match actual.difference(table) {
-                Some(why) => vec![TableChange::Replace {
-                    what,
-                    table: table.clone(),
-                    why,
-                }],
-                None => actual.plan_elements(table, what),
-            },
+        let Some(desired) = desired else {
+            return Self::plan_removal(actual, what);
+        };
+        let Some(actual) = actual else {
+            return vec![TableChange::Create {
+                what,
+                table: desired.clone(),
+                summary: summary.to_owned(),
+            }];
+        };
+        match actual.difference(desired) {
+            Some(why) => vec![TableChange::Replace {
+                what,
+                table: desired.clone(),
+                why,
+            }],
+            None => actual.plan_elements(desired, what),
+        }
+    }
+
+    /// Returns the change that deletes the actual table, if there is one.
+    pub fn plan_removal(actual: Option<&Self>, what: &'static str) -> Vec<TableChange> {
+        match actual {
+            Some(_) => vec![TableChange::Delete { what }],
+            None => Vec::new(),
         }
     }
 
     /// Like [`Self::plan`], but changes individual chains and sets, so that unchanged chains keep
     /// their counters.
     pub fn plan_parts(
-        desired: Option<(&Self, &str)>,
+        desired: Option<&Self>,
         actual: Option<&Self>,
         what: &'static str,
+        summary: &str,
     ) -> Vec<TableChange> {
-        let (Some((table, _)), Some(actual)) = (desired, actual) else {
-            return Self::plan(desired, actual, what);
+        let (Some(desired), Some(actual)) = (desired, actual) else {
+            return Self::plan(desired, actual, what, summary);
         };
-        if let Some(why) = actual.incompatibility(table) {
+        if let Some(why) = actual.incompatibility(desired) {
             return vec![TableChange::Replace {
                 what,
-                table: table.clone(),
+                table: desired.clone(),
                 why,
             }];
         }
+
+        // Chains and sets are added before anything refers to them, and removed when nothing does.
         let mut changes = Vec::new();
-        let (chains, sets) = (
-            new(&table.chains, &actual.chains),
-            new(&table.sets, &actual.sets),
-        );
+        let chains = missing(&desired.chains, &actual.chains);
+        let sets = missing(&desired.sets, &actual.sets);
         if !chains.is_empty() || !sets.is_empty() {
             changes.push(TableChange::Extend { what, chains, sets });
         }
-        changes.extend(actual.plan_elements(table, what));
-        let differs = |(name, chain): &(&String, &Chain)| {
-            actual.chains.get(*name).is_some_and(|one| one != *chain)
-        };
-        let chains: BTreeMap<_, _> = table
-            .chains
-            .iter()
-            .filter(differs)
-            .map(|(name, chain)| (name.clone(), chain.clone()))
-            .collect();
+
+        changes.extend(actual.plan_elements(desired, what));
+        let mut chains = BTreeMap::new();
+        for (name, chain) in &desired.chains {
+            if actual.chains.get(name).is_some_and(|found| found != chain) {
+                chains.insert(name.clone(), chain.clone());
+            }
+        }
         if !chains.is_empty() {
             changes.push(TableChange::Rewrite { what, chains });
         }
-        let names = |names: Vec<&String>| names.into_iter().cloned().collect::<BTreeSet<String>>();
-        let chains = names(
-            actual
-                .chains
-                .keys()
-                .filter(|name| !table.chains.contains_key(*name))
-                .collect(),
-        );
-        let sets = names(
-            actual
-                .sets
-                .keys()
-                .filter(|name| !table.sets.contains_key(*name))
-                .collect(),
-        );
+
+        let chains = unexpected(&desired.chains, &actual.chains);
+        let sets = unexpected(&desired.sets, &actual.sets);
         if !chains.is_empty() || !sets.is_empty() {
             changes.push(TableChange::Shrink { what, chains, sets });
         }
@@ -165,35 +169,26 @@ impl Table {
         if self.flags != desired.flags {
             return self.difference(desired);
         }
-        let mut unexpected = self
-            .sets
-            .iter()
-            .filter(|(name, _)| !desired.sets.contains_key(*name));
-        if let Some((name, _)) = unexpected.find(|(_, set)| is_entangled(set)) {
-            return Some(format!("set {name} is unexpected"));
+        for (name, set) in &self.sets {
+            if !desired.sets.contains_key(name) && is_entangled(set) {
+                return Some(format!("set {name} is unexpected"));
+            }
         }
-        let set = |(name, set): &(&String, &Set)| {
-            self.sets
-                .get(*name)
-                .is_some_and(|actual| actual.kind() != set.kind())
-        };
-        let chain = |(name, chain): &(&String, &Chain)| {
-            self.chains
-                .get(*name)
-                .is_some_and(|actual| actual.base != chain.base)
-        };
-        let sets = desired
-            .sets
-            .iter()
-            .find(set)
-            .map(|(name, _)| format!("set {name} differs"));
-        sets.or_else(|| {
-            desired
-                .chains
-                .iter()
-                .find(chain)
-                .map(|(name, _)| format!("chain {name} differs"))
-        })
+        for (name, set) in &desired.sets {
+            if let Some(actual) = self.sets.get(name)
+                && actual.kind() != set.kind()
+            {
+                return Some(format!("set {name} differs"));
+            }
+        }
+        for (name, chain) in &desired.chains {
+            if let Some(actual) = self.chains.get(name)
+                && actual.base != chain.base
+            {
+                return Some(format!("chain {name} differs"));
+            }
+        }
+        None
     }
 
     /// Returns the element changes for the static sets that exist in both tables.
@@ -204,6 +199,7 @@ impl Table {
                 continue;
             };
             let set = name.clone();
+            // Removals come first, because the key of a map element may return with another value.
             let elements = actual.elements.difference(&desired.elements);
             if !elements.is_empty() {
                 changes.push(TableChange::Remove {
@@ -242,9 +238,9 @@ impl TableState {
             }
             TableChange::Remove { set, elements, .. } => {
                 if let Some(set) = self.set(set) {
-                    elements
-                        .iter()
-                        .for_each(|element| set.elements.remove(&element));
+                    for element in elements.iter() {
+                        set.elements.remove(&element);
+                    }
                 }
             }
             TableChange::Extend { chains, sets, .. } => {

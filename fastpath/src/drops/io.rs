@@ -26,6 +26,8 @@ impl Reading {
         for ((_, comment), more) in growth(&self.rules, &next.rules) {
             *dropped.totals.entry(reason_of(comment)).or_default() += more;
         }
+
+        // An element has only the hash of the comment of the rule that dropped its packets.
         let comments: BTreeMap<u32, &String> = next
             .rules
             .keys()
@@ -55,6 +57,7 @@ impl Reading {
             next.elements.extend(table.element_counts(set, key)?);
         }
         next.rules = table.counts()?;
+        // The `drop-by-` chains would count each packet a second time.
         next.rules
             .retain(|(chain, _), count| count.packets > 0 && !chain.starts_with(CHAINS));
         Ok(next)

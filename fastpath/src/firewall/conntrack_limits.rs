@@ -8,9 +8,10 @@
 //!   chain prerouting {
 //!     type filter hook prerouting priority -190; policy accept;
 //!     ct status & confirmed == 0 iifname <bridge> goto per_source
-//!     ct status & confirmed == 0 ip saddr @others4 goto per_source       our containers on other bridges
+//!     # our containers on other bridges
+//!     ct status & confirmed == 0 ip saddr @others4 goto per_source
 //!   }
-//!   chain per_source {                                                  (and the same for IPv6)
+//!   chain per_source {                                                     # and the same for IPv6
 //!     update @rate4 { ip saddr limit rate over 546/second burst 8192 packets } counter drop
 //!     add @open4 { ip saddr ct count over 8192 } counter drop
 //!   }
@@ -148,15 +149,8 @@ pub(crate) fn plan(
     other_addresses: &BTreeSet<IpAddr>,
     found: Option<&Table>,
 ) -> Vec<TableChange> {
-    let wanted =
-        conntrack_limits.map(|conntrack_limits| conntrack_limits.table(bridge, other_addresses));
-    Table::plan(
-        wanted
-            .as_ref()
-            .map(|table| (table, "limits for each container")),
-        found,
-        WHAT,
-    )
+    let wanted = conntrack_limits.map(|limits| limits.table(bridge, other_addresses));
+    Table::plan(wanted.as_ref(), found, WHAT, "limits for each container")
 }
 
 #[cfg(test)]

@@ -95,19 +95,17 @@ pub(crate) fn diagnose(
     let mut found: BTreeMap<String, Blocked> = BTreeMap::new();
     for flow in flows {
         for dropped in trace(&flow.packet, flow.hooks())? {
-            let with_route = trace(
-                &Packet {
-                    has_route_back: true,
-                    ..flow.packet.clone()
-                },
-                flow.hooks(),
-            )?;
+            let routable = Packet {
+                has_route_back: true,
+                ..flow.packet.clone()
+            };
+            let with_route = trace(&routable, flow.hooks())?;
             // If the packet passes once a return route exists, a reverse path check has dropped it.
             // `weft expose` gives the host a route to the containers.
             let lacks_route = with_route.iter().all(|still| still.base != dropped.base);
-            let commands = match needs.expose.clone().filter(|_| lacks_route) {
-                Some(expose) => vec![expose],
-                None => advice::commands(&needs.bridge, flow, &dropped),
+            let commands = match &needs.expose {
+                Some(expose) if lacks_route => vec![expose.clone()],
+                _ => advice::commands(&needs.bridge, flow, &dropped),
             };
             let blocked = found.entry(advice::chain(&dropped)).or_default();
             blocked.purposes.insert(flow.purpose);
@@ -148,19 +146,11 @@ impl Blocked {
                 Purpose::Routers | Purpose::Published | Purpose::Subnets
             )
         });
-        let severity = if is_minor {
-            Severity::Warning
-        } else {
-            Severity::Error
-        };
-        Problem {
-            severity,
-            ..Problem::error(
-                Code::FirewallDrops,
-                chain,
-                message,
-                Remedy { text, commands },
-            )
+        let remedy = Remedy { text, commands };
+        let mut problem = Problem::error(Code::FirewallDrops, chain, message, remedy);
+        if is_minor {
+            problem.severity = Severity::Warning;
         }
+        problem
     }
 }

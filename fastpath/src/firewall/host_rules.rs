@@ -3,18 +3,18 @@
 //! Each feature of [`HostRules`] has its own nftables table. If the kernel lacks a module for one
 //! feature, the other features still work, most importantly the VXLAN source filter:
 //!
-//! ```text
-//! table inet   weft-<bridge>   the VXLAN source filter (see `vxlan::filter`)
-//! table ip     weft-<bridge>   masquerade (needs conntrack; the family `inet` supports it only since Linux 5.2)
-//! table ip6    weft-<bridge>   the same for IPv6
-//! table bridge weft-<bridge>   rules for local ports: only this family sees frames of every EtherType
-//! chain FORWARD of the host    two tagged rules, the only ones that Weft adds to another program's chain
-//! ```
+//! - `inet weft-<bridge>` is the VXLAN source filter (see `vxlan::filter`).
+//! - `ip weft-<bridge>` and `ip6 weft-<bridge>` masquerade. That needs conntrack, and the family
+//!   `inet` supports it only since Linux 5.2.
+//! - `bridge weft-<bridge>` has the rules for local ports. Only this family sees frames of every
+//!   EtherType.
+//! - The host's FORWARD chain gets two tagged rules, the only ones that Weft adds to another
+//!   program's chain.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
-use weft_nftables::{Family, ForeignChain, Table, TableChange, TableId};
+use weft_nftables::{Family, ForeignChain, Hook, Table, TableChange, TableId};
 
 use crate::MacAddr;
 use crate::names::{BridgeName, table_name};
@@ -43,7 +43,6 @@ pub use masquerade::Masquerade;
 const MASQUERADE: &str = "masquerade";
 const MASQUERADE6: &str = "IPv6 masquerade";
 const PORTS: &str = "port rules";
-const NF_INET_FORWARD: u32 = 2;
 
 /// The desired firewall state for one bridge. The default has no rules.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -162,20 +161,9 @@ impl HostRules {
         found: Option<&Table>,
     ) -> Vec<TableChange> {
         let stays = found.is_some() && *self != Self::default();
-        let wanted = (stays || self.has_port_rules()).then(|| {
-            let table = ports::table(bridge, self);
-            (
-                table,
-                format!("{} ports with a spoof check", self.spoof_checks.len()),
-            )
-        });
-        Table::plan(
-            wanted
-                .as_ref()
-                .map(|(table, summary)| (table, summary.as_str())),
-            found,
-            PORTS,
-        )
+        let wanted = (stays || self.has_port_rules()).then(|| ports::table(bridge, self));
+        let summary = format!("{} ports with a spoof check", self.spoof_checks.len());
+        Table::plan(wanted.as_ref(), found, PORTS, &summary)
     }
 
     /// Plans the `bridge` or the `inet` table for the secondary interfaces of containers.
@@ -185,19 +173,17 @@ impl HostRules {
         filter: Option<&Filter>,
         found: Option<&Table>,
     ) -> Vec<TableChange> {
-        let filter = filter.filter(|_| !self.other_ingress.is_empty());
-        let mut wanted = filter.map(|filter| secondary::table(family, filter, &self.other_ingress));
-        if family == Family::Bridge {
-            wanted = wanted.map(|table| gateway::add_checks(table, &self.gateway_checks));
+        let Some(filter) = filter.filter(|_| !self.other_ingress.is_empty()) else {
+            return Table::plan_removal(found, secondary::WHAT);
+        };
+        let table = secondary::table(family, filter, &self.other_ingress);
+        let table = if family == Family::Bridge {
+            gateway::add_checks(table, &self.gateway_checks)
         } else {
-            wanted = wanted.map(link_local::add_to);
-        }
+            link_local::add_to(table)
+        };
         let summary = format!("{} interfaces", self.other_ingress.len());
-        Table::plan(
-            wanted.as_ref().map(|table| (table, summary.as_str())),
-            found,
-            secondary::WHAT,
-        )
+        Table::plan(Some(&table), found, secondary::WHAT, &summary)
     }
 
     /// Whether the FORWARD chain of `backend` must accept the traffic of our bridge.
@@ -222,14 +208,11 @@ fn plan_masquerade(
     found: Option<&Table>,
     what: &'static str,
 ) -> Vec<TableChange> {
-    let wanted = desired.map(|desired| (desired.table(bridge), desired.to_string()));
-    Table::plan(
-        wanted
-            .as_ref()
-            .map(|(table, summary)| (table, summary.as_str())),
-        found,
-        what,
-    )
+    let Some(desired) = desired else {
+        return Table::plan_removal(found, what);
+    };
+    let table = desired.table(bridge);
+    Table::plan(Some(&table), found, what, &desired.to_string())
 }
 
 /// Identifies the IPv4 masquerade table of a bridge.
@@ -257,7 +240,7 @@ pub(crate) fn forward_chain(family: Family) -> ForeignChain {
         name: "filter".to_owned(),
         what: "FORWARD chain in table",
     };
-    ForeignChain::open(table_id, "FORWARD", NF_INET_FORWARD)
+    ForeignChain::open(table_id, "FORWARD", Hook::Forward as u32)
 }
 
 /// Identifies the table for the local ports of a bridge.

@@ -62,24 +62,19 @@ pub(crate) fn plan(
     found: Option<&Table>,
 ) -> Vec<TableChange> {
     let masquerades = host.masquerade.is_some() || host.masquerade6.is_some();
-    let wanted =
-        (masquerades || host.nat.publishes() || host.vips.has_ingress_or_egress()).then(|| {
-            let routed: Vec<IpNet> = filter
-                .iter()
-                .flat_map(|filter| &filter.inbound.routed)
-                .copied()
-                .collect();
-            let chain = pipeline::INVALID.with(rules(host, &routed, bridge));
-            with_counters(Table {
-                chains: [("postrouting".to_owned(), chain)].into(),
-                ..Table::default()
-            })
-        });
-    Table::plan(
-        wanted.as_ref().zip(Some("for translated connections")),
-        found,
-        WHAT,
-    )
+    let translates = masquerades || host.nat.publishes() || host.vips.has_ingress_or_egress();
+    if !translates {
+        return Table::plan_removal(found, WHAT);
+    }
+    let routed = match filter {
+        Some(filter) => filter.inbound.routed.iter().copied().collect(),
+        None => Vec::new(),
+    };
+    let chain = pipeline::INVALID.with(rules(host, &routed, bridge));
+    let mut table = Table::default();
+    table.add_chain("postrouting", chain);
+    let table = with_counters(table);
+    Table::plan(Some(&table), found, WHAT, "for translated connections")
 }
 
 fn rules(host: &HostRules, routed: &[IpNet], bridge: &BridgeName) -> Vec<Rule> {

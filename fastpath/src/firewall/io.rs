@@ -59,16 +59,13 @@ pub struct Firewall {
 impl Firewall {
     pub(crate) fn open(bridge: BridgeName) -> Self {
         let session = Session::open();
-        let connections: Vec<_> = tables(
-            &bridge,
-            None,
-            &HostRules::default(),
-            &Enforcement::default(),
-            None,
-        )
-        .into_iter()
-        .map(|table| (table.component, session.connect(table.id)))
-        .collect();
+        // The list of tables is the same for every desired state.
+        let rules = HostRules::default();
+        let enforcement = Enforcement::default();
+        let connections = tables(&bridge, None, &rules, &enforcement, None)
+            .into_iter()
+            .map(|table| (table.component, session.connect(table.id)))
+            .collect();
         Self {
             bridge: bridge.clone(),
             session,
@@ -105,7 +102,9 @@ impl Firewall {
         let conntrack_limits = settings::connections().and_then(|(used, entries)| {
             ConntrackLimits::needed(self.conntrack_limits, used, entries)
         });
-        std::mem::replace(&mut self.conntrack_limits, conntrack_limits) != conntrack_limits
+        let has_changed = self.conntrack_limits != conntrack_limits;
+        self.conntrack_limits = conntrack_limits;
+        has_changed
     }
 
     /// Looks for copies of our tables in the host's saved ruleset. Returns whether
@@ -175,6 +174,7 @@ impl Firewall {
         let position = self.position(&table.id)?;
         let plan = self.planner(table);
         let (_, connection) = &mut self.connections[position];
+        // This must be read first, because writing the table enables conntrack.
         let was_untracked = table.component == Component::Policies && !conntrack::has_entries();
         let changes = connection.converge(plan)?;
         self.table_changed(table, &changes, was_untracked);
@@ -198,9 +198,10 @@ impl Firewall {
                 component,
                 Component::SourceFilter | Component::Policies | Component::PortRules
             );
-            let is_wanted = match *component == Component::SubnetRules {
-                true => enforcement.is_protected() || self.routing.has_subnets,
-                false => enforcement.is_protected() && filters,
+            let is_wanted = if *component == Component::SubnetRules {
+                enforcement.is_protected() || self.routing.has_subnets
+            } else {
+                enforcement.is_protected() && filters
             };
             let ownership = if can_own && ends_with_router(connection.table_id(), &self.bridge) {
                 Ownership::Transient
@@ -209,7 +210,9 @@ impl Firewall {
             } else {
                 Ownership::Shared
             };
-            result = result.and(connection.protect(ownership));
+            // A failure does not stop the other tables. The first one is reported.
+            let protected = connection.protect(ownership);
+            result = result.and(protected);
         }
         match result {
             // A later version may have left expressions that this one cannot write. It soon
@@ -230,23 +233,26 @@ impl Firewall {
     pub fn change_together(&mut self, tables: &[OwnTable<'_>]) -> Result<(), Error> {
         let mut planned = BTreeMap::new();
         for table in tables.iter().filter(|table| table.stage == Stage::Together) {
-            let (position, plan) = (self.position(&table.id)?, self.planner(table));
-            let changes = self.connections[position].1.prepare(plan)?;
+            let position = self.position(&table.id)?;
+            let plan = self.planner(table);
+            let (_, connection) = &mut self.connections[position];
+            let changes = connection.prepare(plan)?;
             if !changes.is_empty() {
                 planned.insert(position, (table, changes));
             }
         }
         let was_untracked = !conntrack::has_entries();
-        let connections = self.connections.iter_mut().enumerate();
-        let mut changing: Vec<_> = connections
-            .filter_map(|(position, (_, connection))| {
-                Some((connection, planned.get(&position)?.1.clone()))
-            })
-            .collect();
+        let mut changing = Vec::new();
+        for (position, (_, connection)) in self.connections.iter_mut().enumerate() {
+            if let Some((_, changes)) = planned.get(&position) {
+                changing.push((connection, changes.clone()));
+            }
+        }
         Connection::apply_together(&mut changing)?;
-        planned
-            .values()
-            .for_each(|(table, changes)| self.table_changed(table, changes, was_untracked));
+
+        for (table, changes) in planned.values() {
+            self.table_changed(table, changes, was_untracked);
+        }
         Ok(())
     }
 
@@ -271,7 +277,10 @@ impl Firewall {
     pub fn remove_unknown_tables(&self, done: &mut Teardown) {
         let tables = match self.unknown_tables() {
             Ok(tables) => tables,
-            Err(error) => return done.errors.push(error),
+            Err(error) => {
+                done.errors.push(error);
+                return;
+            }
         };
         for table in tables {
             match self.all_tables.delete(&table) {
@@ -289,12 +298,11 @@ impl Firewall {
         was_untracked: bool,
     ) {
         let has_rules = table.component == Component::Policies && table.stage != Stage::Permits;
-        if was_untracked && has_rules && matches!(changes, [TableChange::Create { .. }]) {
+        let is_created = matches!(changes, [TableChange::Create { .. }]);
+        if was_untracked && has_rules && is_created {
             self.conntrack.policies_began_tracking();
         }
-        if table.component == Component::SubnetRules
-            && matches!(changes, [TableChange::Create { .. }])
-        {
+        if table.component == Component::SubnetRules && is_created {
             self.conntrack.subnet_rules_created();
         }
         if table.component == Component::HostPorts {
@@ -315,32 +323,24 @@ impl Firewall {
 
     /// Returns the [stamp](crate::Permits::stamp) of the permits in the kernel, if there is one.
     pub fn stamp(&self) -> Option<u32> {
-        let stamp = |element| {
+        for element in self.elements_of_permits(permits::STAMP) {
             if let Element::Mark(stamp) = element {
-                Some(stamp)
-            } else {
-                None
+                return Some(stamp);
             }
-        };
-        self.elements_of_permits(permits::STAMP)
-            .into_iter()
-            .find_map(stamp)
+        }
+        None
     }
 
     /// Returns the ARP requests that closed ports have just sent, each as the port and the target
     /// address.
     pub(crate) fn dropped_arp_requests(&self) -> Vec<(String, IpAddr)> {
-        let request = |element| {
+        let mut requests = Vec::new();
+        for element in self.elements_of_permits(permits::ASKED) {
             if let Element::InterfaceAddress(port, target) = element {
-                Some((port, target))
-            } else {
-                None
+                requests.push((port, target));
             }
-        };
-        self.elements_of_permits(permits::ASKED)
-            .into_iter()
-            .filter_map(request)
-            .collect()
+        }
+        requests
     }
 
     /// Reads a set of the table of permits. A kernel without nftables has no such set.
@@ -348,10 +348,8 @@ impl Firewall {
         let Ok(at) = self.position(&permits::table_id(&self.bridge)) else {
             return BTreeSet::new();
         };
-        self.connections[at]
-            .1
-            .elements(set, key)
-            .unwrap_or_default()
+        let (_, connection) = &self.connections[at];
+        connection.elements(set, key).unwrap_or_default()
     }
 
     /// Returns the planning function for a table. If this host does not need the table, the
@@ -366,7 +364,7 @@ impl Firewall {
             if is_needed {
                 (table.plan)(found, &routing)
             } else {
-                Table::plan(None, found, table.id.what)
+                Table::plan_removal(found, table.id.what)
             }
         }
     }
@@ -376,12 +374,8 @@ impl Firewall {
     pub fn newly_dropped(&mut self) -> Dropped {
         let mut dropped = Dropped::default();
         for (position, (_, connection)) in self.connections.iter().enumerate() {
-            if let Err(error) = self
-                .readings
-                .entry(position)
-                .or_default()
-                .advance(connection, &mut dropped)
-            {
+            let reading = self.readings.entry(position).or_default();
+            if let Err(error) = reading.advance(connection, &mut dropped) {
                 tracing::debug!(%error, "failed to read drop counters");
             }
         }
@@ -395,11 +389,10 @@ impl Firewall {
     /// Fails if the tables cannot be read.
     pub fn denied(&self) -> Result<BTreeSet<(u8, SocketAddr, SocketAddr)>, Error> {
         let mut found = BTreeSet::new();
-        for (_, connection) in self
-            .connections
-            .iter()
-            .filter(|(component, _)| *component == Component::Policies)
-        {
+        for (component, connection) in &self.connections {
+            if *component != Component::Policies {
+                continue;
+            }
             for (set, key) in denied::sets() {
                 for element in connection.elements(set, key)? {
                     if let Element::Connection(protocol, mut client, mut server) = element {

@@ -16,7 +16,10 @@ use crate::names::{BridgeName, is_table_of};
 pub(super) fn begins_our_table(line: &str, bridge: &BridgeName) -> bool {
     // `nft` names a table's owner in a comment.
     let words: Vec<&str> = line.split(' ').take(5).collect();
-    matches!(words[..], ["table", _, name, "{"] | ["table", _, name, "{", "#"] if is_table_of(name, bridge))
+    match words[..] {
+        ["table", _, name, "{"] | ["table", _, name, "{", "#"] => is_table_of(name, bridge),
+        _ => false,
+    }
 }
 
 /// Returns the warning about a file that has tables of this bridge.

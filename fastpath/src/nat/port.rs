@@ -52,10 +52,11 @@ impl HostPort {
 
     /// Whether every packet that matches `other` also matches this port.
     pub fn covers(&self, other: &Self) -> bool {
-        (self.port, self.protocol) == (other.port, other.protocol)
-            && other
-                .address
-                .map_or(self.address.is_none(), |address| self.is_at(address))
+        let covers_address = match other.address {
+            Some(address) => self.is_at(address),
+            None => self.address.is_none(),
+        };
+        self.port == other.port && self.protocol == other.protocol && covers_address
     }
 
     pub(super) fn is_at(&self, address: IpAddr) -> bool {
@@ -75,8 +76,10 @@ impl HostPort {
 impl fmt::Display for HostPort {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", self.protocol.name(), self.port)?;
-        self.single_address()
-            .map_or(Ok(()), |address| write!(f, " at {address}"))
+        if let Some(address) = self.single_address() {
+            write!(f, " at {address}")?;
+        }
+        Ok(())
     }
 }
 
@@ -99,8 +102,11 @@ impl FromStr for PublishedPort {
         let mut known = Protocol::ALL.into_iter();
         let protocol = known.find(|protocol| protocol.name().eq_ignore_ascii_case(name));
         let protocol = protocol.ok_or("the protocol must be tcp, udp or sctp")?;
+
+        // Split from the right, because an IPv6 address has colons too.
         let mut parts = ports.rsplitn(3, ':');
-        let (container, port) = (number(parts.next())?, number(parts.next())?);
+        let container = number(parts.next())?;
+        let port = number(parts.next())?;
         let address = parts.next().map(IpAddr::from_str).transpose();
         let address = address.map_err(|_| "host address is not a valid IP address")?;
         if address == Some(Ipv6Addr::LOCALHOST.into()) {

@@ -2,11 +2,12 @@
 //! its chains.
 //!
 //! ```text
-//! table inet weftports-<bridge> {                                (the rules for IPv6 are left out)
-//!   chain reserved-in {                                           prerouting, before all other NAT
-//!     tcp dport 6783 fib daddr type local dnat ip to ip daddr     and so on, for each port of the router
+//! table inet weftports-<bridge> {                # the rules for IPv6 are left out
+//!   chain reserved-in {                          # prerouting, before all other NAT
+//!     # one rule for each port of the router
+//!     tcp dport 6783 fib daddr type local dnat ip to ip daddr
 //!   }
-//!   chain reserved-out { … }                                      output: the same, and mesh ports of other hosts
+//!   chain reserved-out { … }                     # output: the same, and mesh ports of other hosts
 //!   chain prerouting {
 //!     th dport != @ports accept
 //!     ip daddr 127.0.0.0/8 accept

@@ -70,14 +70,17 @@ impl Stale {
         if self.ended.contains(&flow.client.ip()) || self.ended.contains(&flow.server.ip()) {
             return true;
         }
-        let (address, port) = (flow.destination.ip(), flow.destination.port());
+
+        let address = flow.destination.ip();
+        let port = flow.destination.port();
         let to_host = address.is_loopback() || host.contains(&address);
         if flow.server == flow.destination {
-            return to_host
-                && [None, Some(address)]
-                    .into_iter()
-                    .any(|at| self.opened.contains(&(flow.protocol, port, at)));
+            // The entry has no DNAT, so it is stale if its port has been published since.
+            let is_opened_at = |at| self.opened.contains(&(flow.protocol, port, at));
+            return to_host && (is_opened_at(None) || is_opened_at(Some(address)));
         }
+
+        // The entry has DNAT, which must not divert a port of the router.
         let Reserved { mesh, local } = &self.reserved;
         let has_port = |own: &HostPort| (own.protocol as u8, own.port) == (flow.protocol, port);
         let to_router = to_host

@@ -59,7 +59,7 @@ impl NativePath {
         let table = desired.table(&self.bridge, redirects);
         let summary = desired.to_string();
         self.rules
-            .converge(|found| Table::plan(Some((&table, summary.as_str())), found, native::WHAT))?;
+            .converge(|found| Table::plan(Some(&table), found, native::WHAT, &summary))?;
         self.written = Some(redirects);
         Ok(nic)
     }
@@ -73,8 +73,11 @@ impl NativePath {
         if self.redirects(index, &nic).ok()? != written {
             self.rules.forget();
         }
+        if !self.rules.is_unchanged().ok()? {
+            return None;
+        }
         // A peer that has not changed may have the same NIC as one that is gone.
-        if !self.rules.is_unchanged().ok()? || !before.neighbours.is_subset(&after.neighbours) {
+        if !before.neighbours.is_subset(&after.neighbours) {
             return None;
         }
         self.rules.apply(&before.changes_to(after)).ok()?;
@@ -98,20 +101,14 @@ impl NativePath {
             Err(_) if desired.is_none() => None, // Without nf_tables there are no rules to remove.
             Err(error) => return Err(error.into()),
         };
-        let wanted = match desired {
-            Some(desired) => {
-                let (index, nic) = self.nic(&desired.interface).await?;
-                Some((
-                    desired.table(&self.bridge, self.redirects(index, &nic)?),
-                    desired.to_string(),
-                ))
-            }
-            None => None,
+        let found = found.as_ref();
+        let Some(desired) = desired else {
+            return Ok(Table::plan_removal(found, native::WHAT));
         };
-        let wanted = wanted
-            .as_ref()
-            .map(|(table, summary)| (table, summary.as_str()));
-        Ok(Table::plan(wanted, found.as_ref(), native::WHAT))
+        let (index, nic) = self.nic(&desired.interface).await?;
+        let table = desired.table(&self.bridge, self.redirects(index, &nic)?);
+        let summary = desired.to_string();
+        Ok(Table::plan(Some(&table), found, native::WHAT, &summary))
     }
 
     /// Removes the rules; returns whether there were any.

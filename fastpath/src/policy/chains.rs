@@ -110,13 +110,9 @@ impl<'a> Chains<'a> {
 
     /// Returns all chains, with the sets that their rules need, and the members of those sets.
     pub(super) fn finish(self) -> (Table, SetMembers) {
-        (
-            Table {
-                sets: self.conditions.sets,
-                ..self.table
-            },
-            self.conditions.members,
-        )
+        let mut table = self.table;
+        table.sets = self.conditions.sets;
+        (table, self.conditions.members)
     }
 
     /// Assigns each container its chain for one direction. A container that no policy restricts
@@ -127,24 +123,17 @@ impl<'a> Chains<'a> {
             .map(|one| self.tiers(one.member, direction))
             .collect();
         let shared = self.share_large(containers, &tiers, direction);
-        for (
-            container,
-            Tiers {
-                admin,
-                network,
-                baseline,
-            },
-        ) in containers.iter_mut().zip(tiers)
-        {
-            let last = match shared.get(&network) {
+        for (container, tiers) in containers.iter_mut().zip(tiers) {
+            // The last tier is built first, because the admin tier needs its name. The baseline
+            // applies only if no `NetworkPolicy` selects the container.
+            let last = match shared.get(&tiers.network) {
                 Some(chain) => Some(chain.clone()),
-                None if network.is_empty() => self.tier(direction, baseline, None),
-                None => self.tier(direction, network, None),
+                None if tiers.network.is_empty() => self.tier(direction, tiers.baseline, None),
+                None => self.tier(direction, tiers.network, None),
             };
-            container.chains.extend(
-                self.tier(direction, admin, last)
-                    .map(|chain| (direction, chain)),
-            );
+            if let Some(first) = self.tier(direction, tiers.admin, last) {
+                container.chains.insert(direction, first);
+            }
         }
     }
 
@@ -310,12 +299,9 @@ impl<'a> Chains<'a> {
             let rules = self
                 .each(network)
                 .flat_map(|policy| policy.rules(direction).unwrap_or_default());
-            if rules
-                .take(COPIED_RULES + 1)
-                .map(weft_policy::Rule::lookups)
-                .sum::<usize>()
-                > COPIED_RULES
-            {
+            // Each rule takes at least one lookup, so the first few decide.
+            let lookups = rules.take(COPIED_RULES + 1).map(weft_policy::Rule::lookups);
+            if lookups.sum::<usize>() > COPIED_RULES {
                 let sharing = namespaces
                     .entry(self.each(network).map(Policy::namespace).collect())
                     .or_default();

@@ -151,19 +151,17 @@ impl<'a> Encoder<'a> {
         let endpoints = members
             .iter()
             .filter_map(|at| policies.endpoints.get(*at as usize));
-        Some(add_addresses(
-            &mut self.sets,
-            &stem,
-            ip,
-            endpoints.flat_map(|endpoint| &endpoint.addresses),
-        ))
+        let addresses = endpoints.flat_map(|endpoint| &endpoint.addresses);
+        Some(add_addresses(&mut self.sets, &stem, ip, addresses))
     }
 
     /// Adds an interval set for `blocks` and returns its name, or `None` if they contain no address
     /// of this IP version.
     fn blocks(&mut self, blocks: &BTreeSet<Block>, ip: IpVersion) -> Option<String> {
-        let ranges =
-            Some(ranges(blocks.iter(), ip == IpVersion::V4)).filter(|ranges| !ranges.is_empty())?;
+        let ranges = ranges(blocks.iter(), ip == IpVersion::V4);
+        if ranges.is_empty() {
+            return None;
+        }
         let name = ip.name(&format!("blocks-{}", hash(&ranges)));
         self.sets
             .entry(name.clone())

@@ -1,11 +1,14 @@
 //! Records the connections that policies deny, so that the router can report them.
 //!
 //! ```text
-//! set denied-4    { type inet_proto . inet_service . inet_service . ipv4_addr . ipv4_addr; flags dynamic,timeout }
+//! set denied-4 {
+//!   type inet_proto . inet_service . inet_service . ipv4_addr . ipv4_addr
+//!   flags dynamic,timeout
+//! }
 //! set deny-rate-4 { type ipv4_addr; flags dynamic,timeout }
 //!
-//! chain deny-ingress-4-to {                        every rule that denies a connection continues here
-//!   update @dropped-4 { ip daddr . meta mark counter }                   see `drops`
+//! chain deny-ingress-4-to {  # every rule that denies a connection continues here
+//!   update @dropped-4 { ip daddr . meta mark counter }                            # see `drops`
 //!   update @deny-rate-4 { ip saddr limit rate over 10/second burst 20 packets } drop
 //!   update @denied-4 { meta l4proto . th sport . th dport . ip saddr . ip daddr }
 //!   drop
@@ -33,14 +36,11 @@ const LIMIT: Limit = Limit::per_second(10, 20);
 
 /// Returns the name and the key type of the set of denied connections of one family.
 fn set(ip: IpVersion) -> (&'static str, Key) {
-    (
-        if ip == IpVersion::V4 {
-            "denied-4"
-        } else {
-            "denied-6"
-        },
-        Key::Connection(ip),
-    )
+    let name = match ip {
+        IpVersion::V4 => "denied-4",
+        IpVersion::V6 => "denied-6",
+    };
+    (name, Key::Connection(ip))
 }
 
 /// Returns the names and key types of the IPv4 and IPv6 sets of denied connections.

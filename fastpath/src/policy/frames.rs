@@ -10,20 +10,22 @@
 //! to it:
 //!
 //! ```text
-//! set ports { type ifname }                       the host veths of containers with isolated ingress
-//! set senders { type ifname }                     those of containers with isolated egress
-//! set own-4 { type ifname . ipv4_addr }           their addresses
+//! set ports { type ifname }                   # the host veths of containers with isolated ingress
+//! set senders { type ifname }                 # those of containers with isolated egress
+//! set own-4 { type ifname . ipv4_addr }       # their addresses
 //! set own-6 { type ifname . ipv6_addr }
 //!
 //! chain forward {
 //!   type filter hook forward priority -200; policy accept;
-//!   oifname "weft-*" ether type ip accept         uplinks, to which half of all frames go
+//!   oifname "weft-*" ether type ip accept     # uplinks, to which half of all frames go
 //!   ether type ip  oifname . ip daddr @own-4 accept
 //!   ether type ip6 oifname . ip6 daddr @own-6 accept
-//!   ether type ip6 icmpv6 type 135-136 ip6 hoplimit 255 … accept          neighbour discovery (see `icmp`)
+//!   # neighbour discovery (see `icmp`)
+//!   ether type ip6 icmpv6 type 135-136 ip6 hoplimit 255 … accept
 //!   ether type ip6 meta l4proto icmpv6 ip6 daddr ff02::/16 iifname @senders counter drop
 //!   ether type != ip ether type != ip6 ether type != arp iifname @senders counter drop
-//!   ether type arp @nh,368,8 >= 0 iifname @senders counter drop           (and the same for `oifname @ports`)
+//!   # also for `oifname @ports`
+//!   ether type arp @nh,368,8 >= 0 iifname @senders counter drop
 //!   oifname != @ports accept
 //!   ether type ip6 meta l4proto icmpv6 ip6 daddr ff02::/16 counter drop
 //!   ether type ip  counter drop
@@ -69,22 +71,16 @@ pub(super) fn table(bridge: &BridgeName, isolated: &[Isolated<'_>]) -> Table {
         .iter()
         .filter(|one| one.is_enforced(Direction::Egress));
     let others = || isolated.iter().flat_map(|one| &one.member.other_ports);
+    let receiver_ports = receivers().flat_map(Isolated::ports);
+    let other_ports = others().map(|port| &port.host_veth);
+
     let mut table = Table::default();
-    table.sets.insert(
-        PORTS.to_owned(),
-        interfaces(receivers().flat_map(Isolated::ports)),
-    );
-    table.sets.insert(
-        SENDERS.to_owned(),
-        interfaces(senders.flat_map(Isolated::ports)),
-    );
-    table.sets.insert(
-        OTHERS.to_owned(),
-        interfaces(others().map(|port| port.host_veth.clone())),
-    );
+    table.add_set(PORTS, Set::interfaces(receiver_ports));
+    table.add_set(SENDERS, Set::interfaces(senders.flat_map(Isolated::ports)));
+    table.add_set(OTHERS, Set::interfaces(other_ports));
     for ip in IpVersion::ALL {
         let own = receivers().flat_map(|one| one.ports().map(|port| (port, &one.member.addresses)));
-        table.sets.insert(ip.name("own"), with_addresses(ip, own));
+        table.add_set(ip.name("own"), with_addresses(ip, own));
         // Allow all of a container's addresses on its secondary ports: replies to VIP clients
         // follow the default route, but carry the container's Weft address as their source.
         let sources = isolated.iter().flat_map(|one| {
@@ -93,25 +89,14 @@ pub(super) fn table(bridge: &BridgeName, isolated: &[Isolated<'_>]) -> Table {
                 .iter()
                 .map(|port| (port.host_veth.clone(), &one.member.addresses))
         });
-        table
-            .sets
-            .insert(ip.name("sources"), with_addresses(ip, sources));
+        table.add_set(ip.name("sources"), with_addresses(ip, sources));
     }
-    table.chains.insert(
-        "forward".to_owned(),
-        pipeline::POLICY_FRAMES.with(forward(bridge)),
-    );
+
+    table.add_chain("forward", pipeline::POLICY_FRAMES.with(forward(bridge)));
     if others().next().is_some() {
-        table.chains.insert(
-            "prerouting".to_owned(),
-            pipeline::POLICY_FRAMES_IN.with(prerouting()),
-        );
+        table.add_chain("prerouting", pipeline::POLICY_FRAMES_IN.with(prerouting()));
     }
     with_counters(table)
-}
-
-fn interfaces(names: impl Iterator<Item = String>) -> Set {
-    Set::new(Key::Interface, names.map(Element::Interface).collect())
 }
 
 /// Builds a set of (bridge port name, IP address) pairs for one IP version.
@@ -125,14 +110,11 @@ pub(super) fn with_addresses<'a>(
             .filter(move |address| IpVersion::of(**address) == ip);
         addresses.map(move |address| Element::InterfaceAddress(port.clone(), *address))
     });
-    Set::new(
-        if ip == IpVersion::V4 {
-            Key::InterfaceIpv4
-        } else {
-            Key::InterfaceIpv6
-        },
-        pairs.collect(),
-    )
+    let key = match ip {
+        IpVersion::V4 => Key::InterfaceIpv4,
+        IpVersion::V6 => Key::InterfaceIpv6,
+    };
+    Set::new(key, pairs.collect())
 }
 
 fn forward(bridge: &BridgeName) -> Vec<Rule> {

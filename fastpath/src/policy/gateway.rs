@@ -48,22 +48,22 @@ pub(super) fn plan(
     found: Option<&Table>,
 ) -> Vec<TableChange> {
     let Some(wanted) = wanted else {
-        return Table::plan(None, found, WHAT);
+        return Table::plan_removal(found, WHAT);
     };
-    // Without the table every address is open, so creating it opens none.
     let is_open = |address: IpAddr| {
-        let has_it = |set: &Set| set.elements.contains(&Element::Address(address));
-        found.is_none_or(|table| {
-            table
-                .sets
-                .get(&IpVersion::of(address).name(PERMITS))
-                .is_some_and(has_it)
-        })
+        // Without the table every address is open, so creating it opens none.
+        let Some(found) = found else { return true };
+        let permits = found.sets.get(&IpVersion::of(address).name(PERMITS));
+        permits.is_some_and(|set| set.elements.contains(&Element::Address(address)))
     };
+
     let mut addresses = BTreeSet::new();
     for (port, own) in wanted {
-        let may_add =
-            grant == Grant::All || grant == Grant::Unrestricted && !isolated.contains(port);
+        let may_add = match grant {
+            Grant::Nothing => false,
+            Grant::Unrestricted => !isolated.contains(port),
+            Grant::All => true,
+        };
         addresses.extend(
             own.iter()
                 .copied()
@@ -71,7 +71,7 @@ pub(super) fn plan(
         );
     }
     let summary = format!("{} containers", wanted.len());
-    Table::plan_parts(Some((&table(&addresses), &summary)), found, WHAT)
+    Table::plan_parts(Some(&table(&addresses)), found, WHAT, &summary)
 }
 
 /// Whether these changes to the table give a permit to one of the `addresses`.

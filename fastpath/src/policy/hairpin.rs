@@ -4,7 +4,7 @@
 //! chain evaluate { ip saddr . ip daddr @itself-4 jump hairpin }
 //! chain hairpin {
 //!   ct status dnat return
-//!   ct direction reply ct status snat return          IPVS, which translates without setting that status
+//!   ct direction reply ct status snat return  # IPVS, which translates without setting that status
 //!   counter drop
 //! }
 //! ```

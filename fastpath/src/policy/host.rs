@@ -4,18 +4,19 @@
 //! connect to a container's Weft addresses, as the kubelet does for its probes.
 //!
 //! ```text
-//! chain to-host {                                     the input hook, after IPVS
-//!   iifgroup != <ours> accept                         unless a container has a port on another bridge
+//! chain to-host {                               # the input hook, after IPVS
+//!   iifgroup != <ours> accept                   # unless a container has a port on another bridge
 //!   ip saddr @restricted-4 goto egress-to-host
 //! }
 //! chain egress-to-host {
-//!   ip daddr 169.254.32.53 udp dport 53 accept        and TCP: the DNS server applies the policies itself
-//!   …                                                 neighbour discovery and ICMP errors (see `icmp`)
-//!   ct label 127 goto ends-to                         the container may be the client (see `midstream`)
+//!   # also for TCP: the DNS server applies the policies itself
+//!   ip daddr 169.254.32.53 udp dport 53 accept
+//!   …                                           # neighbour discovery and ICMP errors (see `icmp`)
+//!   ct label 127 goto ends-to  # the container may be the client (see `midstream`)
 //!   ct direction reply accept
-//!   goto ends-to                                      also untracked and invalid packets
+//!   goto ends-to                                # also untracked and invalid packets
 //! }
-//! chain output { oifgroup <ours> jump pickup }        sets that label
+//! chain output { oifgroup <ours> jump pickup }  # sets that label
 //! ```
 //!
 //! `docker-proxy` accepts connections to a published port on every address of the host, and repeats

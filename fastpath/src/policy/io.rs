@@ -73,112 +73,131 @@ impl InterfaceDiscovery {
     /// Fails if the interfaces or addresses of the host cannot be dumped.
     pub async fn scan(&mut self, inside: bool) -> Result<SecondaryInterfaces, Error> {
         let host = observe::interfaces(&self.kernel).await?;
-        let mut ends = BTreeMap::<i32, Vec<&String>>::new();
-        for (name, seen) in &host.seen {
-            seen.namespace
-                .into_iter()
-                .for_each(|namespace| ends.entry(namespace).or_default().push(name));
-        }
-        ends.retain(|namespace, ends| {
-            self.namespaces.contains(namespace) || ends.iter().any(|end| self.is_ours(&host, end))
-        });
-        self.namespaces = ends.keys().copied().collect();
+        let veths = self.host_veths_by_namespace(&host);
+        self.namespaces = veths.keys().copied().collect();
 
         let mut found = SecondaryInterfaces::default();
-        found.ingress.extend(
-            ends.values()
-                .flatten()
-                .copied()
-                .filter(|end| !self.is_ours(&host, end))
-                .cloned(),
-        );
+        let mut attached = BTreeSet::new();
+        for (namespace, veths) in &veths {
+            for &veth in veths {
+                if self.is_ours(&host, veth) {
+                    attached.insert(*namespace);
+                } else {
+                    found.ingress.insert(veth.clone());
+                }
+            }
+        }
         // Only containers are on Docker's gateway bridge, so all of it is blocked from the mesh
         // ports.
-        found.ingress.extend(
-            host.seen
-                .contains_key(GATEWAY_BRIDGE)
-                .then(|| GATEWAY_BRIDGE.to_owned()),
-        );
-        let ours = ends
-            .iter()
-            .filter(|(_, ends)| ends.iter().any(|end| self.is_ours(&host, end)));
-        let ours: BTreeSet<i32> = ours.map(|(namespace, _)| *namespace).collect();
-        self.is_due |= self.gateway.update(&self.kernel, &host, &ours).await?;
+        if host.seen.contains_key(GATEWAY_BRIDGE) {
+            found.ingress.insert(GATEWAY_BRIDGE.to_owned());
+        }
+        self.is_due |= self.gateway.update(&self.kernel, &host, &attached).await?;
         found.gateway_bridge = self.gateway.bridge();
-        let networks = if inside {
-            Some(addresses(&self.kernel, None).await?)
-        } else {
-            None
-        };
-        found.host_addresses = networks
-            .iter()
-            .flat_map(|networks| own_addresses(&host, networks))
-            .collect();
-        for (namespace, ends) in ends {
-            let pinned = ends.iter().filter_map(|end| self.gateway.port(&host, end));
+
+        let mut networks = None;
+        if inside {
+            let of_host = addresses(&self.kernel, None).await?;
+            found.host_addresses = own_addresses(&host, &of_host).collect();
+            networks = Some(of_host);
+        }
+        for (namespace, veths) in veths {
+            let pinned = veths
+                .iter()
+                .filter_map(|veth| self.gateway.port(&host, veth));
             let mut others: Vec<_> = pinned.map(SecondaryInterface::Bridged).collect();
             if let Some(networks) = &networks {
-                others.extend(match addresses(&self.kernel, Some(namespace)).await {
-                    Ok(addresses) => self.others(&host, networks, &ends, addresses),
+                match addresses(&self.kernel, Some(namespace)).await {
+                    Ok(addresses) => others.extend(self.others(&host, networks, &veths, addresses)),
                     Err(error) => {
-                        vec![SecondaryInterface::Unenforced(format!(
-                            "any other interface ({error})"
-                        ))]
+                        let which = format!("any other interface ({error})");
+                        others.push(SecondaryInterface::Unenforced(which));
                     }
-                });
+                }
             }
-            let (ours, foreign): (Vec<&String>, Vec<_>) =
-                ends.into_iter().partition(|end| self.is_ours(&host, end));
-            let bridges: BTreeSet<_> = foreign
-                .iter()
-                .filter_map(|end| host.actual.links[*end].bridge.clone())
-                .collect();
-            for end in &ours {
-                found
-                    .bridges
-                    .extend((!bridges.is_empty()).then(|| ((*end).clone(), bridges.clone())));
-                let siblings = ours.iter().filter(|other| *other != end);
-                let siblings = siblings.map(|other| SecondaryInterface::Weft((*other).clone()));
-                let all: Vec<SecondaryInterface> = others.iter().cloned().chain(siblings).collect();
-                found
-                    .containers
-                    .extend((!all.is_empty()).then(|| ((*end).clone(), all)));
-            }
+            self.add_container(&mut found, &host, veths, &others);
         }
         Ok(found)
     }
 
-    fn is_ours(&self, host: &Observed, end: &str) -> bool {
-        matches!(&host.actual.links[end].owner, Owner::Ours(mark) if mark.bridge == self.bridge && matches!(mark.role, Role::Container(_)))
+    /// Returns all host veths of each namespace that has or had a Weft link, by its nsid.
+    fn host_veths_by_namespace<'a>(&self, host: &'a Observed) -> BTreeMap<i32, Vec<&'a String>> {
+        let mut veths = BTreeMap::<i32, Vec<&String>>::new();
+        for (name, seen) in &host.seen {
+            if let Some(namespace) = seen.namespace {
+                veths.entry(namespace).or_default().push(name);
+            }
+        }
+        veths.retain(|namespace, veths| {
+            self.namespaces.contains(namespace) || veths.iter().any(|veth| self.is_ours(host, veth))
+        });
+        veths
+    }
+
+    /// Lists the `others` interfaces of a container under each of its Weft links. To one such link,
+    /// the rest of them are secondary too.
+    fn add_container(
+        &self,
+        found: &mut SecondaryInterfaces,
+        host: &Observed,
+        veths: Vec<&String>,
+        others: &[SecondaryInterface],
+    ) {
+        let (ours, foreign): (Vec<&String>, Vec<_>) =
+            veths.into_iter().partition(|veth| self.is_ours(host, veth));
+        let bridges: BTreeSet<_> = foreign
+            .iter()
+            .filter_map(|veth| host.actual.links[*veth].bridge.clone())
+            .collect();
+        for &veth in &ours {
+            if !bridges.is_empty() {
+                found.bridges.insert(veth.clone(), bridges.clone());
+            }
+            let siblings = ours.iter().copied().filter(|other| *other != veth);
+            let mut all = others.to_vec();
+            all.extend(siblings.cloned().map(SecondaryInterface::Weft));
+            if !all.is_empty() {
+                found.containers.insert(veth.clone(), all);
+            }
+        }
+    }
+
+    fn is_ours(&self, host: &Observed, veth: &str) -> bool {
+        let Owner::Ours(mark) = &host.actual.links[veth].owner else {
+            return false;
+        };
+        mark.bridge == self.bridge && matches!(mark.role, Role::Container(_))
     }
 
     /// Returns the secondary interfaces of one container, except its port on the gateway bridge,
-    /// given its host veths (`ends`) and its addresses (`inside`).
+    /// given its host veths and its addresses (`inside`).
     fn others(
         &self,
         host: &Observed,
         networks: &Addresses,
-        ends: &[&String],
+        veths: &[&String],
         mut inside: Addresses,
     ) -> Vec<SecondaryInterface> {
         let mut others = Vec::new();
-        for end in ends {
-            let addresses = host.seen[*end]
-                .below
-                .and_then(|index| inside.remove(&index))
-                .unwrap_or_default();
-            if !self.is_ours(host, end) {
-                match bridge_port(host, networks, end, &addresses) {
+        for veth in veths {
+            let addresses = match host.seen[*veth].below {
+                Some(peer) => inside.remove(&peer).unwrap_or_default(),
+                None => Vec::new(),
+            };
+            if !self.is_ours(host, veth) {
+                match bridge_port(host, networks, veth, &addresses) {
                     Ok(port) if port.bridge == GATEWAY_BRIDGE => {}
                     Ok(port) => others.push(SecondaryInterface::Bridged(port)),
                     Err(reason) => {
                         others.push(SecondaryInterface::Unenforced(format!(
-                            "its link to {end} ({reason})"
+                            "its link to {veth} ({reason})"
                         )));
                     }
                 }
             }
         }
+
+        // The remaining interfaces have no veth on this host.
         inside.remove(&LOOPBACK);
         for address in inside
             .values()
@@ -219,10 +238,10 @@ async fn addresses(kernel: &Kernel, namespace: Option<i32>) -> Result<Addresses,
 fn bridge_port(
     host: &Observed,
     networks: &Addresses,
-    end: &str,
+    veth: &str,
     addresses: &[IpNet],
 ) -> Result<BridgePort, String> {
-    let bridge = host.actual.links[end]
+    let bridge = host.actual.links[veth]
         .bridge
         .clone()
         .ok_or("not on a bridge")?;
@@ -244,7 +263,7 @@ fn bridge_port(
     }
     Ok(BridgePort {
         bridge,
-        host_veth: end.to_owned(),
+        host_veth: veth.to_owned(),
         addresses: within(&networks, addresses),
         pinned_mac: None,
     })

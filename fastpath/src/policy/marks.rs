@@ -2,14 +2,14 @@
 //! packets skip evaluation. This is only an optimisation, and changes no verdict.
 //!
 //! ```text
-//! set current { type mark }                           one element: the version of these policies
+//! set current { type mark }  # one element: the version of these policies
 //!
 //! chain forward {
-//!   ct state new,established ct mark <version> accept                                 allowed before
-//!   …                                                                                 policy evaluation
+//!   ct state new,established ct mark <version> accept                      # allowed before
+//!   …                                                                      # policy evaluation
 //!   iifname <bridge> oifname <bridge> ct mark 0 ct mark set <version>
 //!   iifname <bridge> oifname <bridge> ct mark & 0xf0000000 == 0x70000000 ct mark set <version>
-//!   ct mark & 0xf0000000 == 0x70000000 ct mark != @current jump evaluate              policies have changed
+//!   ct mark & 0xf0000000 == 0x70000000 ct mark != @current jump evaluate   # policies have changed
 //! }
 //! ```
 //!
@@ -51,12 +51,10 @@ impl Marks {
     /// Returns the table with the caching rules added, using a new mark that no connection has yet.
     pub(super) fn add_to(&self, table: &Table, bridge: &BridgeName) -> Table {
         self.0.fetch_add(1, Ordering::Relaxed);
-        let (mut table, mark) = (table.clone(), self.latest());
-        table.sets.insert(CURRENT.to_owned(), current(mark));
-        table.chains.insert(
-            FORWARD.to_owned(),
-            forward(&table.chains[FORWARD], bridge, mark),
-        );
+        let mark = self.latest();
+        let mut table = table.clone();
+        table.add_set(CURRENT, current(mark));
+        table.add_chain(FORWARD, forward(&table.chains[FORWARD], bridge, mark));
         table
     }
 
@@ -134,11 +132,9 @@ fn equal_except_marks(one: &Table, other: &Table) -> bool {
     fn sets(table: &Table) -> impl Iterator<Item = impl PartialEq> {
         let sets = table.sets.iter().filter(|(name, _)| *name != CURRENT);
         sets.map(|(name, set)| {
-            (
-                name,
-                set.kind(),
-                (!set.is_dynamic()).then_some(&set.elements),
-            )
+            // The elements of a dynamic set belong to the kernel.
+            let elements = (!set.is_dynamic()).then_some(&set.elements);
+            (name, set.kind(), elements)
         })
     }
     one.flags == other.flags && sets(one).eq(sets(other)) && chains(one).eq(chains(other))

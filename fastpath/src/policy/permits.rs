@@ -7,10 +7,11 @@
 //!
 //! ```text
 //! table bridge weftpermit-<bridge> {
-//!   set permits { type ifname }                                         the host veths that may send and receive
-//!   set closed  { type ifname }                                         ports of closed containers on other bridges
-//!   set stamp   { type mark }                                           identifies the policies, for the next start
-//!   set asked   { type ifname . ipv4_addr; flags dynamic,timeout }      the ARP requests that were dropped
+//!   set permits { type ifname }                      # the host veths that may send and receive
+//!   set closed  { type ifname }                      # ports of closed containers on other bridges
+//!   set stamp   { type mark }                        # identifies the policies, for the next start
+//!   # the ARP requests that were dropped
+//!   set asked   { type ifname . ipv4_addr; flags dynamic,timeout }
 //!
 //!   chain prerouting {
 //!     iifname "wv<bridge>*" iifname != @permits iifgroup <ours> goto from-closed
@@ -154,13 +155,6 @@ impl Permits {
                 ..self.clone()
             };
         };
-        let elements = |set: &str| {
-            found
-                .sets
-                .get(set)
-                .into_iter()
-                .flat_map(|set| set.elements.iter())
-        };
         let has = |set: &str, element| {
             found
                 .sets
@@ -174,7 +168,9 @@ impl Permits {
         limited.stamp = self
             .stamp
             .filter(|stamp| has(STAMP.0, Element::Mark(*stamp)));
-        for element in elements(CLOSED) {
+        // Removing a port from `closed` would open it too.
+        let closed = found.sets.get(CLOSED).into_iter();
+        for element in closed.flat_map(|set| set.elements.iter()) {
             if let Element::Interface(port) = element {
                 limited.closed_elsewhere.insert(port);
             }
@@ -187,8 +183,13 @@ impl Permits {
 pub(crate) fn opens(changes: &[TableChange], port: &str) -> bool {
     let port = Element::Interface(port.to_owned());
     changes.iter().any(|change| {
-        matches!(change, TableChange::Add { set, elements, .. } if set == PERMITS && elements.contains(&port))
-            || matches!(change, TableChange::Remove { set, elements, .. } if set == CLOSED && elements.contains(&port))
+        if let TableChange::Add { set, elements, .. } = change {
+            set == PERMITS && elements.contains(&port)
+        } else if let TableChange::Remove { set, elements, .. } = change {
+            set == CLOSED && elements.contains(&port)
+        } else {
+            false
+        }
     })
 }
 
@@ -210,7 +211,7 @@ pub(super) fn plan(
     found: Option<&Table>,
 ) -> Vec<TableChange> {
     let Some(wanted) = wanted else {
-        return Table::plan(None, found, WHAT);
+        return Table::plan_removal(found, WHAT);
     };
     let table = match grant {
         Grant::Nothing => wanted.limited(found, |_| false).table(bridge),
@@ -220,7 +221,7 @@ pub(super) fn plan(
         Grant::All => wanted.table(bridge),
     };
     let summary = format!("{} containers", wanted.ports.len());
-    Table::plan_parts(Some((&table, &summary)), found, WHAT)
+    Table::plan_parts(Some(&table), found, WHAT, &summary)
 }
 
 #[cfg(test)]
@@ -235,7 +236,8 @@ mod tests {
 
     #[test]
     fn a_port_opens_only_after_its_rules_are_in_effect() {
-        let (bridge, mut kernel) = (BridgeName::default(), TableState::default());
+        let bridge = BridgeName::default();
+        let mut kernel = TableState::default();
         let mut write = |ports: &[&str], grant| {
             let wanted = Permits {
                 ports: names(ports),

@@ -6,7 +6,8 @@
 //!
 //! ```text
 //! table bridge|inet weftother-<bridge> {
-//!   chain prerouting { tcp dport 6783 iifname @interfaces counter drop }     likewise for each port and 127.0.0.0/8
+//!   # one rule for each port and 127.0.0.0/8
+//!   chain prerouting { tcp dport 6783 iifname @interfaces counter drop }
 //! }
 //! ```
 //!

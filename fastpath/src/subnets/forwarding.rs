@@ -79,11 +79,7 @@ pub(crate) fn plan(
 ) -> Vec<TableChange> {
     let wanted = (!host.opened.is_empty()).then(|| table(subnets, has_kube_proxy, host, bridge));
     let summary = format!("{} interfaces", host.opened.len());
-    Table::plan(
-        wanted.as_ref().map(|table| (table, summary.as_str())),
-        found,
-        WHAT,
-    )
+    Table::plan(wanted.as_ref(), found, WHAT, &summary)
 }
 
 fn table(

@@ -22,7 +22,7 @@ use crate::names::BridgeName;
 use crate::nat::Reserved;
 use crate::pipeline::{RULE_MARKED, route_marks_of};
 use crate::vip::VipOwner;
-use crate::vip::io::routes;
+use crate::vip::io::routes::{self, MarkedRoute};
 use guard::Guard;
 use observe::Interface;
 
@@ -105,7 +105,11 @@ impl RouteKeeper {
             .guard
             .converge(&self.kernel, &self.bridge, subnets, ports, host)
             .await;
-        result.inspect_err(|_| self.routes_changed())
+        // Some of the changes may have been made, so the routes must be read again.
+        if result.is_err() {
+            self.routes_changed();
+        }
+        result
     }
 
     /// Reports the remote subnets that an earlier routing rule of another program takes elsewhere.
@@ -151,23 +155,27 @@ impl RouteKeeper {
             return Ok(());
         }
         self.is_clean = false;
-        let nowhere = |subnet: &IpNet| (mark(&self.bridge, NOWHERE), subnet.addr(), VipOwner::None);
+
+        let nowhere = |subnet: &IpNet| MarkedRoute {
+            mark: mark(&self.bridge, NOWHERE),
+            address: subnet.addr(),
+            owner: VipOwner::None,
+        };
+        // The subnets are sorted by IP version, so this leaves one blackhole for each version.
         let mut wanted: Vec<_> = subnets.routes.keys().map(nowhere).collect();
-        wanted.dedup_by_key(|(_, address, _)| address.is_ipv4());
+        wanted.dedup_by_key(|route| route.address.is_ipv4());
         for (mac, number) in subnets.numbered() {
-            let addresses = subnets.announcers.get(&mac).into_iter().flatten();
-            wanted.extend(
-                addresses
-                    .map(|address| (mark(&self.bridge, number), *address, VipOwner::At(*address))),
-            );
+            for &address in subnets.announcers.get(&mac).into_iter().flatten() {
+                wanted.push(MarkedRoute {
+                    mark: mark(&self.bridge, number),
+                    address,
+                    owner: VipOwner::At(address),
+                });
+            }
         }
-        routes::converge(
-            &self.kernel,
-            &self.bridge,
-            route_marks_of(&self.bridge),
-            &wanted,
-        )
-        .await?;
+
+        let prefix = route_marks_of(&self.bridge);
+        routes::converge(&self.kernel, &self.bridge, prefix, &wanted).await?;
         self.is_clean = wanted.is_empty();
         Ok(())
     }

@@ -96,6 +96,7 @@ impl HostRouting {
                 .iter()
                 .filter(|route| route.destination.contains(&subnet))
         };
+        // Of nested networks, the one with the longest prefix sorts last.
         let longest = around()
             .filter(|route| !route.is_default())
             .map(|route| route.destination)

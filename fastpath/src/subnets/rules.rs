@@ -77,13 +77,10 @@ pub(crate) struct SubnetRules<'a> {
 impl SubnetRules<'_> {
     /// Returns the changes that bring the table in the kernel (`found`) to the desired state.
     pub(crate) fn plan(&self, found: Option<&Table>) -> Vec<TableChange> {
-        let wanted = self.subnets.prefixes().next().map(|_| self.table());
+        let has_subnets = self.subnets.prefixes().next().is_some();
+        let wanted = has_subnets.then(|| self.table());
         let summary = format!("{} subnets", self.subnets.routes.len());
-        Table::plan_parts(
-            wanted.as_ref().map(|table| (table, summary.as_str())),
-            found,
-            WHAT,
-        )
+        Table::plan_parts(wanted.as_ref(), found, WHAT, &summary)
     }
 
     fn table(&self) -> Table {

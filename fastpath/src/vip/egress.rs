@@ -17,7 +17,8 @@
 //! }
 //!
 //! ip rule add fwmark <mark> lookup <mark>
-//! ip route add table <mark>   default via <the owner's address on the bridge>, or throw default, or blackhole default
+//! ip route add table <mark> default via <the owner's address on the bridge>
+//!                           or: throw default, or: blackhole default
 //! ```
 //!
 //! Only the route depends on who owns the VIP. On the owner, `throw` continues the lookup in the
@@ -80,11 +81,7 @@ pub(crate) fn plan(
 ) -> Vec<TableChange> {
     let wanted = (!vips.egress.is_empty()).then(|| table(vips, bridge));
     let summary = format!("{} addresses", vips.egress.len());
-    Table::plan_parts(
-        wanted.as_ref().map(|table| (table, summary.as_str())),
-        found,
-        WHAT,
-    )
+    Table::plan_parts(wanted.as_ref(), found, WHAT, &summary)
 }
 
 fn table(vips: &DesiredVips, bridge: &BridgeName) -> Table {

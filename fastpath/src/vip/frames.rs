@@ -21,6 +21,11 @@ const ARP_REQUEST: [u8; 2] = [0, 1];
 pub(crate) const ICMPV6: u8 = 58;
 pub(crate) const SOLICITATION: u8 = 135;
 pub(crate) const ADVERTISEMENT: u8 = 136;
+/// The low bits of ff02::1, and of ff02::1:ff00:0/104, which the end of an address completes.
+const ALL_NODES: u128 = 1;
+const SOLICITED_NODES: u128 = 0x1_ff00_0000;
+/// The hop limit of all neighbour discovery, which proves that it was not routed.
+const HOP_LIMIT: u8 = 255;
 /// The Override flag of a neighbour advertisement.
 const OVERRIDE: u8 = 0x20;
 /// The type and length of the options for the source link-layer address, the target link-layer
@@ -71,7 +76,7 @@ impl Message {
     }
 
     fn arp(self, address: Ipv4Addr, mac: MacAddr, own: Ipv4Addr) -> Vec<u8> {
-        let (to, sender, unknown) = match self {
+        let (to, sender, target_mac) = match self {
             Self::Request(to) => (to.map_or([0xff; 6], MacAddr::octets), own, vec![0; 6]),
             Self::Claim(term) => ([0xff; 6], own, marked(term)),
             Self::Announcement => ([0xff; 6], address, vec![0; 6]),
@@ -83,13 +88,14 @@ impl Message {
             &ARP_REQUEST,
             &mac.octets(),
             &sender.octets(),
-            &unknown,
+            &target_mac,
             &address.octets(),
         ]
         .concat()
     }
 
     fn neighbour_discovery(self, address: Ipv6Addr, mac: MacAddr, own: Ipv6Addr) -> Vec<u8> {
+        // The MAC and IP address of the group in ff02::/16 with these low bits (RFC 2464).
         let group = |bits: u128| {
             let [.., a, b, c, d] = bits.to_be_bytes();
             (
@@ -100,9 +106,9 @@ impl Message {
         let (to, destination) = match self {
             Self::Request(Some(to)) => (to.octets(), address),
             Self::Request(None) | Self::Claim(_) => {
-                group(0x1_ff00_0000 | address.to_bits() & 0xff_ffff)
+                group(SOLICITED_NODES | address.to_bits() & 0xff_ffff)
             }
-            Self::Announcement => group(1),
+            Self::Announcement => group(ALL_NODES),
         };
         let (kind, flags, option) = if self == Self::Announcement {
             (ADVERTISEMENT, OVERRIDE, TARGET_OPTION)
@@ -121,13 +127,14 @@ impl Message {
         }
         let length = u8::try_from(message.len()).expect("an NDP message is at most 40 bytes");
         let ends = [own.octets(), destination.octets()].concat();
+        // The checksum also covers a pseudo-header, whose zero words add nothing (RFC 8200).
         let sum = checksum(&[&ends[..], &[0, length, 0, ICMPV6], &message].concat());
         message[2..4].copy_from_slice(&sum);
         [
             &to[..],
             &mac.octets(),
             &IPV6.to_be_bytes(),
-            &[0x60, 0, 0, 0, 0, length, ICMPV6, 255],
+            &[0x60, 0, 0, 0, 0, length, ICMPV6, HOP_LIMIT],
             &ends,
             &message,
         ]
@@ -144,16 +151,17 @@ impl AddressClaim {
         match u16::from_be_bytes(*kind) {
             ARP if packet.starts_with(&ARP_FORM) => {
                 let term = term(packet.get(18..24)?);
-                let address: [u8; 4] = *packet
-                    .get(if term.is_some() { 24 } else { 14 }..)?
-                    .first_chunk()?;
+                // A router claims the target of its request. Any other packet claims its sender.
+                let offset = if term.is_some() { 24 } else { 14 };
+                let address: [u8; 4] = *packet.get(offset..)?.first_chunk()?;
                 Some(Self {
                     address: address.into(),
                     mac,
                     term,
                 })
             }
-            IPV6 if packet.get(6..8)? == [ICMPV6, 255] => {
+            IPV6 if packet.get(6..8)? == [ICMPV6, HOP_LIMIT] => {
+                // The IPv6 header has 40 bytes. The target is at 48, and the second option at 72.
                 let address: [u8; 16] = *packet.get(48..)?.first_chunk()?;
                 let term = match *packet.get(40)? {
                     ADVERTISEMENT => None,
@@ -222,7 +230,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_frame_causes_a_panic(is_arp: bool, length in 0_usize..100, at in 0_usize..100, byte: u8) {
+        fn no_frame_causes_a_panic(
+            is_arp: bool,
+            length in 0_usize..100,
+            at in 0_usize..100,
+            byte: u8,
+        ) {
             let address = if is_arp { "192.0.2.50" } else { "2001:db8::50" };
             let mut frame = Message::Claim(1).frame(address.parse().unwrap(), MAC, None);
             frame.truncate(length);

@@ -12,7 +12,6 @@
 //!     numgen inc mod 2 0 dnat to 10.32.0.5:8443                       on this host
 //!     ct label set 126 dnat to 10.40.0.7:8443                         on another host
 //!   }
-//!   chain misrouted { oifgroup != <ours> ct status dnat ip daddr @containers-4 drop }
 //!   chain postrouting { oifgroup <ours> ct label 126 masquerade fully-random }
 //!   chain input { ip daddr @closed4 meta l4proto != icmp fib daddr type local goto closed }
 //!   chain closed { ct direction reply accept; drop }
@@ -81,26 +80,14 @@ impl IngressTable {
         let wanted = match self {
             Self::Persistent => (!vips.closed.is_empty()).then(|| persistent(vips)),
             Self::WithRouter => {
-                let needs_router = vips
-                    .ingress
-                    .values()
-                    .flatten()
-                    .any(|backend| backend.needs_router);
-                needs_router.then(|| {
-                    translations(
-                        vips,
-                        [pipeline::SLEEVE_VIPS_IN, pipeline::SLEEVE_VIPS_OUT],
-                        |_| true,
-                    )
-                })
+                let mut backends = vips.ingress.values().flatten();
+                let needs_router = backends.any(|backend| backend.needs_router);
+                let hooks = [pipeline::SLEEVE_VIPS_IN, pipeline::SLEEVE_VIPS_OUT];
+                needs_router.then(|| translations(vips, hooks, |_| true))
             }
         };
         let summary = format!("{} ports", vips.ingress.len());
-        Table::plan_parts(
-            wanted.as_ref().map(|table| (table, summary.as_str())),
-            found,
-            WHAT,
-        )
+        Table::plan_parts(wanted.as_ref(), found, WHAT, &summary)
     }
 }
 

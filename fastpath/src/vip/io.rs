@@ -55,14 +55,10 @@ impl VipKeeper {
     /// # Errors
     /// Fails if a netlink request fails or times out.
     pub async fn nics(&self) -> Result<Nics, Error> {
-        let links = all("interfaces", "list", || {
-            self.kernel.handle.link().get().execute()
-        })
-        .await?;
-        let addresses = all("addresses", "list", || {
-            self.kernel.handle.address().get().execute()
-        })
-        .await?;
+        let handle = &self.kernel.handle;
+        let links = all("interfaces", "list", || handle.link().get().execute()).await?;
+        let addresses = all("addresses", "list", || handle.address().get().execute()).await?;
+
         let mut nics = BTreeMap::new();
         for link in &links {
             let flags = link.header.flags;
@@ -96,14 +92,16 @@ impl VipKeeper {
                 nic.addresses.insert(address);
             }
         }
+
         let setting = |path| settings::read::<i32>(path);
+        // The kernel applies the higher of `all` and the interface's own value.
+        let rp_filter =
+            setting("net/ipv4/conf/all/rp_filter").max(setting("net/ipv4/conf/default/rp_filter"));
         Ok(Nics {
             all: nics.into_values().collect(),
             can_forward6: settings::is_router(true)
                 || setting("net/ipv6/conf/all/force_forwarding").is_some(),
-            has_strict_filter: setting("net/ipv4/conf/all/rp_filter")
-                .max(setting("net/ipv4/conf/default/rp_filter"))
-                == Some(1),
+            has_strict_filter: rp_filter == Some(1),
         })
     }
 
@@ -120,29 +118,29 @@ impl VipKeeper {
         let nics = self.nics().await?;
         let mut results = vec![self.renew(vips, |_| true).await];
         for (name, nic) in &nics.all {
-            for address in nic.vips.iter().filter(|address| {
-                vips.owned
-                    .get(address)
-                    .is_none_or(|owned| owned.nic != nic.index)
-            }) {
-                results.push(
-                    apply::apply(
-                        &self.kernel,
-                        &Change::RemoveAddress {
-                            link: name.clone(),
-                            address: (*address).into(),
-                        },
-                    )
-                    .await,
-                );
+            for address in &nic.vips {
+                let owned = vips.owned.get(address);
+                if owned.is_none_or(|owned| owned.nic != nic.index) {
+                    let remove = Change::RemoveAddress {
+                        link: name.clone(),
+                        address: (*address).into(),
+                    };
+                    results.push(apply::apply(&self.kernel, &remove).await);
+                }
             }
         }
-        let marked = super::egress::marked(vips, &self.bridge).into_iter();
-        let owners =
-            Vec::from_iter(marked.map(|(mark, (address, egress))| (mark, address, egress.owner)));
-        results.push(
-            routes::converge(&self.kernel, &self.bridge, marks_of(&self.bridge), &owners).await,
-        );
+
+        let mut wanted = Vec::new();
+        for (mark, (address, egress)) in super::egress::marked(vips, &self.bridge) {
+            wanted.push(routes::MarkedRoute {
+                mark,
+                address,
+                owner: egress.owner,
+            });
+        }
+        let prefix = marks_of(&self.bridge);
+        results.push(routes::converge(&self.kernel, &self.bridge, prefix, &wanted).await);
+
         results.into_iter().collect::<Result<(), _>>()?;
         self.is_clean = !vips.is_watched;
         Ok(vips.is_watched.then_some(nics))
@@ -194,6 +192,7 @@ pub(crate) fn vip_mark(message: &AddressMessage) -> Option<u32> {
         let AddressAttribute::RoutePriority(mark) = attribute else {
             return None;
         };
+        // The second byte depends on the bridge, and the VIPs of every bridge count.
         (mark & 0xff00_ffff == MARKS_OF_EGRESS).then_some(*mark)
     })
 }

@@ -108,14 +108,10 @@ pub fn table_id(bridge: &BridgeName) -> TableId {
 /// Plans the changes to the source filter's nftables table. If `desired` is `None`, plans the
 /// table's removal.
 pub fn plan_table(desired: Option<&Filter>, found: Option<&Table>) -> Vec<TableChange> {
-    let wanted = desired.map(|filter| (filter.table(), filter.to_string()));
-    Table::plan(
-        wanted
-            .as_ref()
-            .map(|(table, summary)| (table, summary.as_str())),
-        found,
-        WHAT,
-    )
+    match desired {
+        Some(filter) => Table::plan(Some(&filter.table()), found, WHAT, &filter.to_string()),
+        None => Table::plan_removal(found, WHAT),
+    }
 }
 
 #[cfg(test)]

@@ -5,10 +5,12 @@
 //!
 //! ```text
 //! table ip weftdns {
-//!   chain output      { ip daddr 127.0.0.11 udp dport 53 dnat to 169.254.32.53 }     and TCP, before Docker's rules
+//!   # also for TCP, before Docker's rules
+//!   chain output      { ip daddr 127.0.0.11 udp dport 53 dnat to 169.254.32.53 }
 //!   chain postrouting { ip daddr 169.254.32.53 masquerade }
-//!   chain input       { ip daddr 127.0.0.11 drop }                                   the resolver's real ports
-//!   chain prerouting  { iifname != "lo" ip daddr 127.0.0.0/8 drop }                  `route_localnet` would admit it
+//!   chain input       { ip daddr 127.0.0.11 drop }                     # the resolver's real ports
+//!   # `route_localnet` would admit it
+//!   chain prerouting  { iifname != "lo" ip daddr 127.0.0.0/8 drop }
 //! }
 //! ```
 
@@ -71,28 +73,37 @@ impl Redirects {
     /// Redirects the internal containers and those with `restricted` ids, and no others. The next
     /// call retries a failure.
     pub(crate) fn update(&mut self, resolvers: &[Resolver], restricted: &BTreeSet<String>) {
-        let is_listed = |endpoint: &String| resolvers.iter().any(|one| one.endpoint == *endpoint);
+        let is_listed = |endpoint: &String| {
+            resolvers
+                .iter()
+                .any(|resolver| resolver.endpoint == *endpoint)
+        };
         self.failed.retain(is_listed);
         // A container that has left the network may keep running.
-        for (_, (sandbox, is_on)) in self
+        let gone = self
             .written
-            .extract_if(.., |endpoint, _| !is_listed(endpoint))
-        {
-            if is_on && let Err(error) = sandbox.redirect(false) {
+            .extract_if(.., |endpoint, _| !is_listed(endpoint));
+        for (_, (sandbox, is_on)) in gone {
+            if !is_on {
+                continue;
+            }
+            if let Err(error) = sandbox.redirect(false) {
                 tracing::warn!(
                     error = format!("{error:#}"),
                     "cannot give a container Docker's resolver back"
                 );
             }
         }
-        for one in resolvers {
-            let on = one.is_internal || restricted.contains(&one.id);
-            if let Err(error) = self.set(one, on)
-                && on
-                && self.failed.insert(one.endpoint.clone())
-            {
+
+        for resolver in resolvers {
+            let on = resolver.is_internal || restricted.contains(&resolver.id);
+            let Err(error) = self.set(resolver, on) else {
+                continue;
+            };
+            if on && !self.failed.contains(&resolver.endpoint) {
+                self.failed.insert(resolver.endpoint.clone());
                 tracing::warn!(
-                    id = one.id,
+                    id = resolver.id,
                     error = format!("{error:#}"),
                     "cannot redirect DNS queries; retrying"
                 );
@@ -100,19 +111,18 @@ impl Redirects {
         }
     }
 
-    fn set(&mut self, one: &Resolver, on: bool) -> Result<()> {
-        if self
-            .written
-            .get(&one.endpoint)
-            .is_some_and(|(_, is_on)| *is_on == on)
+    fn set(&mut self, resolver: &Resolver, on: bool) -> Result<()> {
+        if let Some((_, is_on)) = self.written.get(&resolver.endpoint)
+            && *is_on == on
         {
             return Ok(());
         }
-        let [key, of_process] = &one.namespaces;
-        let sandbox =
-            Sandbox::open(key, one.address).or_else(|_| Sandbox::open(of_process, one.address))?;
+        let [key, of_process] = &resolver.namespaces;
+        let sandbox = Sandbox::open(key, resolver.address)
+            .or_else(|_| Sandbox::open(of_process, resolver.address))?;
         sandbox.redirect(on)?;
-        self.written.insert(one.endpoint.clone(), (sandbox, on));
+        self.written
+            .insert(resolver.endpoint.clone(), (sandbox, on));
         Ok(())
     }
 }
@@ -124,13 +134,13 @@ impl Sandbox {
         let namespace =
             File::open(path).with_context(|| format!("cannot open {}", path.display()))?;
         let interface = within(&namespace, || {
-            let found = getifaddrs()?.find(|one| {
-                one.address
+            let found = getifaddrs()?.find(|entry| {
+                entry
+                    .address
                     .is_some_and(|own| own.as_sockaddr_in().is_some_and(|own| own.ip() == address))
             });
-            Ok(found
-                .with_context(|| format!("the container does not have {address}"))?
-                .interface_name)
+            let found = found.with_context(|| format!("the container does not have {address}"))?;
+            Ok(found.interface_name)
         })?;
         Ok(Self {
             namespace,
@@ -147,15 +157,18 @@ impl Sandbox {
                 name: "weftdns".to_owned(),
                 what: WHAT,
             });
+            // The rules come first and go last, because they drop what the setting would admit.
             if on {
                 let table = table();
                 connection
-                    .converge(|found| Table::plan(Some((&table, "to the router")), found, WHAT))?;
+                    .converge(|found| Table::plan(Some(&table), found, WHAT, "to the router"))?;
                 return std::fs::write(&setting, "1")
                     .with_context(|| format!("cannot write {setting}"));
             }
-            if connection.observe()?.1.table.is_some() {
-                let _ = std::fs::write(&setting, "0"); // The interface may be gone.
+            let (_, state) = connection.observe()?;
+            if state.table.is_some() {
+                // The interface may be gone.
+                let _ = std::fs::write(&setting, "0");
                 connection.remove()?;
             }
             Ok(())

@@ -42,16 +42,14 @@ pub(super) fn commands(
 ) -> Vec<Command> {
     let rule = AcceptRule::new(bridge, flow, base);
     // A ufw or firewalld command helps only if the packet reaches the chains that the tool manages.
-    if visited
-        .iter()
-        .any(|chain| chain.starts_with("ufw-user-") || chain.starts_with("ufw6-user-"))
-    {
+    let is_of_ufw =
+        |chain: &String| chain.starts_with("ufw-user-") || chain.starts_with("ufw6-user-");
+    let is_of_firewalld =
+        |chain: &String| chain.ends_with("_ZONES") || chain.ends_with("_POLICIES");
+    if visited.iter().any(is_of_ufw) {
         return vec![rule.ufw(base.hook)];
     }
-    if visited
-        .iter()
-        .any(|chain| chain.ends_with("_ZONES") || chain.ends_with("_POLICIES"))
-    {
+    if visited.iter().any(is_of_firewalld) {
         if rule.inward {
             return rule.firewalld(visited);
         }
@@ -149,15 +147,9 @@ impl<'a> AcceptRule<'a> {
         }
     }
 
-    fn nft(
-        &self,
-        BaseChain {
-            family,
-            table,
-            name,
-            ..
-        }: &BaseChain,
-    ) -> Option<Command> {
+    fn nft(&self, base: &BaseChain) -> Option<Command> {
+        let BaseChain { table, name, .. } = base;
+        let family = base.family;
         // Other programs have chosen these names, and `nft` would parse them as part of root's
         // command.
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./".contains(c);
@@ -166,57 +158,52 @@ impl<'a> AcceptRule<'a> {
         }
         let side = if self.inward { "iif" } else { "oif" };
         let mut words = vec![format!("insert rule {family} {table} {name}")];
-        words.extend(self.bridge.map(|bridge| match *family == Family::Bridge {
+        match self.bridge {
             // In the bridge family the interface is a bridge port. Match on the port's link group,
             // because some kernels cannot match on the bridge's name.
-            true => format!("{side}group {GROUP}"),
-            false => format!("{side}name \"{bridge}\""),
-        }));
-        words.extend(
-            self.only_replies
-                .then(|| "ct state established,related".to_owned()),
-        );
-        words.extend(self.only_translated.then(|| "ct status dnat".to_owned()));
-        words.extend(
-            self.port
-                .map(|(protocol, port)| format!("{protocol} dport {port}")),
-        );
-        Some(Command::local([
-            "nft",
-            &format!("{} accept", words.join(" ")),
-        ]))
+            Some(_) if family == Family::Bridge => words.push(format!("{side}group {GROUP}")),
+            Some(bridge) => words.push(format!("{side}name \"{bridge}\"")),
+            None => {}
+        }
+        if self.only_replies {
+            words.push("ct state established,related".to_owned());
+        }
+        if self.only_translated {
+            words.push("ct status dnat".to_owned());
+        }
+        if let Some((protocol, port)) = self.port {
+            words.push(format!("{protocol} dport {port}"));
+        }
+        words.push("accept".to_owned());
+        Some(Command::local(["nft", &words.join(" ")]))
     }
 
     fn iptables(&self, binary: &str, BaseChain { table, name, .. }: &BaseChain) -> Command {
         let mut words = vec![binary.to_owned()];
-        words.extend((table != "filter").then(|| format!("-t {table}")));
+        if table != "filter" {
+            words.push(format!("-t {table}"));
+        }
         words.push(format!("-I {name}"));
-        words.extend(
-            self.bridge
-                .map(|bridge| format!("{} {bridge}", if self.inward { "-i" } else { "-o" })),
-        );
-        words.extend(
-            self.only_replies
-                .then(|| "-m conntrack --ctstate RELATED,ESTABLISHED".to_owned()),
-        );
-        words.extend(
-            self.only_translated
-                .then(|| "-m conntrack --ctstate DNAT".to_owned()),
-        );
-        words.extend(
-            self.port
-                .map(|(protocol, port)| format!("-p {protocol} --dport {port}")),
-        );
+        if let Some(bridge) = self.bridge {
+            let side = if self.inward { "-i" } else { "-o" };
+            words.push(format!("{side} {bridge}"));
+        }
+        if self.only_replies {
+            words.push("-m conntrack --ctstate RELATED,ESTABLISHED".to_owned());
+        }
+        if self.only_translated {
+            words.push("-m conntrack --ctstate DNAT".to_owned());
+        }
+        if let Some((protocol, port)) = self.port {
+            words.push(format!("-p {protocol} --dport {port}"));
+        }
         Command::local(words.join(" ").split(' ').chain(["-j", "ACCEPT"]))
     }
 
     fn ufw(&self, hook: Hook) -> Command {
         let route = if hook == Hook::Forward { "route " } else { "" };
-        let start = format!(
-            "ufw {route}prepend allow {}",
-            if self.inward { "in" } else { "out" }
-        );
-        let mut words = vec![start];
+        let side = if self.inward { "in" } else { "out" };
+        let mut words = vec![format!("ufw {route}prepend allow {side}")];
         words.extend(self.bridge.map(|bridge| format!("on {bridge}")));
         words.extend(self.port.map(|(_, port)| format!("to any port {port}")));
         Command::local(words.join(" ").split(' '))
@@ -235,23 +222,18 @@ impl<'a> AcceptRule<'a> {
             let mut zones = visited
                 .iter()
                 .filter_map(|chain| chain.strip_prefix("filter_IN_"));
-            options.extend(
-                zones
-                    .find(|zone| !zone.starts_with("policy_"))
-                    .map(|zone| format!("--zone={zone}")),
-            );
-            options.extend(
-                self.port
-                    .map(|(protocol, port)| format!("--add-port={port}/{protocol}")),
-            );
+            if let Some(zone) = zones.find(|zone| !zone.starts_with("policy_")) {
+                options.push(format!("--zone={zone}"));
+            }
+            if let Some((protocol, port)) = self.port {
+                options.push(format!("--add-port={port}/{protocol}"));
+            }
         }
+
+        // One command changes the running firewall, and the other its saved configuration.
         let command = |start: &[&str]| {
-            Command::local(
-                start
-                    .iter()
-                    .copied()
-                    .chain(options.iter().map(String::as_str)),
-            )
+            let options = options.iter().map(String::as_str);
+            Command::local(start.iter().copied().chain(options))
         };
         vec![
             command(&["firewall-cmd"]),

@@ -61,19 +61,45 @@ impl Flow {
     }
 }
 
-/// One end of a connection: its IP address, if known, and the interface that leads to it. The
-/// interface is `None` if the endpoint is this host.
-type End<'a> = (Option<IpAddr>, Option<&'a Interface>);
+/// One end of a connection.
+#[derive(Clone, Copy)]
+struct End<'a> {
+    /// Its address, if known.
+    address: Option<IpAddr>,
+    /// The interface that leads to it; `None` if it is this host.
+    interface: Option<&'a Interface>,
+}
+
+impl<'a> End<'a> {
+    fn this_host(address: IpAddr) -> Self {
+        Self {
+            address: Some(address),
+            interface: None,
+        }
+    }
+
+    fn behind(interface: &'a Interface, address: Option<IpAddr>) -> Self {
+        Self {
+            address,
+            interface: Some(interface),
+        }
+    }
+}
+
+fn tcp(from: End<'_>, to: End<'_>, port: u16) -> Packet {
+    packet(from, to, Transport::Tcp, port)
+}
 
 fn packet(from: End<'_>, to: End<'_>, transport: Transport, port: u16) -> Packet {
+    let known_address = from.address.or(to.address);
     Packet {
-        ipv6: from.0.or(to.0).is_some_and(|address| address.is_ipv6()),
-        source: from.0,
-        destination: to.0,
+        ipv6: known_address.is_some_and(|address| address.is_ipv6()),
+        source: from.address,
+        destination: to.address,
         transport,
         ports: [CLIENT_PORT, port],
-        input: from.1.cloned(),
-        output: to.1.cloned(),
+        input: from.interface.cloned(),
+        output: to.interface.cloned(),
         bridge: None,
         is_reply: false,
         translated: false,
@@ -99,15 +125,15 @@ pub(crate) fn flows(needs: &NeededTraffic, host: &HostView<'_>) -> Vec<Flow> {
         if purpose != Purpose::External {
             seen.push(on_bridge(needs, &packet));
         }
-        if purpose != Purpose::Containers
-            || needs.netfilter
-            || host.netfilter[usize::from(packet.ipv6)]
-        {
+        // Packets between containers are bridged, and reach the IP chains only by `br_netfilter`.
+        let has_bridge_netfilter = needs.netfilter || host.netfilter[usize::from(packet.ipv6)];
+        if purpose != Purpose::Containers || has_bridge_netfilter {
             seen.push(packet);
         }
         let both_ways = seen.into_iter().flat_map(|packet| [packet.reply(), packet]);
         flows.extend(both_ways.map(|packet| Flow { purpose, packet }));
     }
+
     for (transport, used) in [
         (Transport::Tcp, needs.mesh),
         (Transport::Udp, needs.sleeve),
@@ -117,10 +143,8 @@ pub(crate) fn flows(needs: &NeededTraffic, host: &HostView<'_>) -> Vec<Flow> {
         let Some(route) = (host.route)(peer) else {
             continue;
         };
-        let (here, there) = (
-            (Some(route.source), None),
-            (Some(peer), Some(&route.interface)),
-        );
+        let here = End::this_host(route.source);
+        let there = End::behind(&route.interface, Some(peer));
         let both_ways = [
             packet(here, there, transport, port),
             packet(there, here, transport, port),
@@ -142,38 +166,29 @@ fn of_containers(
     // Use the last addresses of the network as sample containers: they are the least likely to have
     // specific firewall rules.
     let mut last = network.hosts().rev();
-    let (one, other) = (
-        (last.next(), Some(&host.bridge)),
-        (last.next(), Some(&host.bridge)),
-    );
+    let container = End::behind(&host.bridge, last.next());
+    let other = End::behind(&host.bridge, last.next());
     let is_ipv4 = network.addr().is_ipv4();
-    let mut packets = vec![(
-        Purpose::Containers,
-        packet(one, other, Transport::Tcp, SERVER_PORT),
-    )];
-    if is_ipv4 && needs.name_server.is_some() {
+
+    let mut packets = vec![(Purpose::Containers, tcp(container, other, SERVER_PORT))];
+    if is_ipv4 && let Some(server) = needs.name_server {
         for transport in [Transport::Udp, Transport::Tcp] {
-            packets.push((
-                Purpose::Dns,
-                packet(one, (needs.name_server, None), transport, DNS_PORT),
-            ));
+            let query = packet(container, End::this_host(server), transport, DNS_PORT);
+            packets.push((Purpose::Dns, query));
         }
     }
-    let Some(own) = needs
-        .addresses
-        .iter()
-        .map(IpNet::addr)
-        .find(|own| network.contains(own))
-    else {
-        packets
-            .iter_mut()
-            .for_each(|(_, packet)| packet.has_route_back = false);
+
+    let mut addresses = needs.addresses.iter().map(IpNet::addr);
+    let Some(own) = addresses.find(|own| network.contains(own)) else {
+        // Without an address in the network, the host has no route to it.
+        for (_, packet) in &mut packets {
+            packet.has_route_back = false;
+        }
         return packets;
     };
-    packets.push((
-        Purpose::Host,
-        packet((Some(own), None), one, Transport::Tcp, SERVER_PORT),
-    ));
+    let from_host = tcp(End::this_host(own), container, SERVER_PORT);
+    packets.push((Purpose::Host, from_host));
+
     let subnets = needs
         .subnets
         .iter()
@@ -182,42 +197,21 @@ fn of_containers(
         let Some(route) = (host.route)(address).filter(|route| route.source != address) else {
             continue;
         };
-        let machine = (Some(address), Some(&route.interface));
-        packets.push((
-            Purpose::External,
-            packet(one, machine, Transport::Tcp, HTTPS_PORT),
-        ));
-        packets.push((
-            Purpose::Subnets,
-            packet(machine, one, Transport::Tcp, HTTPS_PORT),
-        ));
+        let machine = End::behind(&route.interface, Some(address));
+        packets.push((Purpose::External, tcp(container, machine, HTTPS_PORT)));
+        packets.push((Purpose::Subnets, tcp(machine, container, HTTPS_PORT)));
     }
-    if let Some(route) =
-        (host.route)(if is_ipv4 { FAR_IPV4 } else { FAR_IPV6 }).filter(|_| !needs.is_confined)
+
+    let default_route = (host.route)(if is_ipv4 { FAR_IPV4 } else { FAR_IPV6 });
+    if let Some(route) = default_route
+        && !needs.is_confined
     {
-        packets.push((
-            Purpose::External,
-            packet(
-                one,
-                (None, Some(&route.interface)),
-                Transport::Tcp,
-                HTTPS_PORT,
-            ),
-        ));
+        let external = End::behind(&route.interface, None);
+        packets.push((Purpose::External, tcp(container, external, HTTPS_PORT)));
         if needs.published {
-            let inward = packet(
-                (None, Some(&route.interface)),
-                one,
-                Transport::Tcp,
-                HTTPS_PORT,
-            );
-            packets.push((
-                Purpose::Published,
-                Packet {
-                    translated: true,
-                    ..inward
-                },
-            ));
+            let mut inward = tcp(external, container, HTTPS_PORT);
+            inward.translated = true;
+            packets.push((Purpose::Published, inward));
         }
     }
     packets

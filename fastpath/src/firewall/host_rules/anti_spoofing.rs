@@ -2,16 +2,16 @@
 //! as an IPv6 router, a DHCP server or a multicast querier.
 //!
 //! ```text
-//!   set ports      { type ifname }                              the checked ports: host veths of containers
-//!   set macs       { type ifname . ether_addr }                 the addresses of each
+//!   set ports      { type ifname }                   # the checked ports: host veths of containers
+//!   set macs       { type ifname . ether_addr }      # the addresses of each
 //!   set addresses4 { type ifname . ether_addr . ipv4_addr }
 //!   set addresses6 { type ifname . ipv6_addr }
-//!   set ndp_macs, set ndp_targets                               `macs` and `addresses6`, typed for the fields of NDP
+//!   set ndp_macs, set ndp_targets  # `macs` and `addresses6`, typed for the fields of NDP
 //!
 //!   chain prerouting {
-//!     ether daddr 0a:*                              (and the same for 0e:*)
-//!       ether type ip iifname . ether saddr . ip saddr @addresses4 goto verify_ip     the shortcut
-//!     …                                             the rules for every port (see `ports`)
+//!     ether daddr 0a:*                               # and the same for 0e:*
+//!       ether type ip iifname . ether saddr . ip saddr @addresses4 goto verify_ip  # the shortcut
+//!     …                                              # the rules for every port (see `ports`)
 //!     ether type ip iifname . ether saddr . ip saddr @addresses4 goto verify_ip
 //!     iifname @ports goto verify
 //!   }
@@ -52,7 +52,7 @@
 //!     counter drop
 //!   }
 //!   chain verify_neighbour {
-//!     ip6 length 24 accept                          no option
+//!     ip6 length 24 accept                           # no option
 //!     ip6 length 32 iifname . <link-layer address> @ndp_macs accept
 //!     counter drop
 //!   }
@@ -85,7 +85,7 @@ use weft_nftables::field::{
     IP6_DADDR, IP6_LENGTH, IP6_SADDR, NDP_MAC, NDP_TARGET,
 };
 use weft_nftables::protocol::{ICMPV6, UDP};
-use weft_nftables::{Chain, Element, Key, Rule, RuleBuilder, Set};
+use weft_nftables::{Chain, Element, Elements, Key, Rule, RuleBuilder, Set};
 use weft_problem::DropReason;
 
 use crate::MacAddr;
@@ -195,56 +195,47 @@ pub(super) fn chains_without_dhcp_filter() -> BTreeMap<String, Chain> {
 
 /// Returns the sets of checked ports and their allowed addresses.
 pub(super) fn sets(spoof_checks: &BTreeMap<String, SpoofCheck>) -> BTreeMap<String, Set> {
-    let fits = |name: &str| (1..=NAME_LIMIT).contains(&name.len()) && !name.contains('\0');
-    let spoof_checks = || spoof_checks.iter().filter(|(name, _)| fits(name));
-    let addresses = |four: bool| {
-        let of = move |(name, spoof_check): (&String, &SpoofCheck)| {
-            let link_local = IpAddr::V6(spoof_check.mac.link_local());
-            let addresses = spoof_check
-                .addresses
-                .iter()
-                .map(IpAddr::to_canonical)
-                .chain([link_local]);
-            let element = |address| match address {
-                IpAddr::V4(address) => {
-                    Element::InterfaceMacIpv4(name.clone(), spoof_check.mac.octets(), address)
+    let mut ports = Elements::default();
+    let mut pinned = Elements::default();
+    let mut macs = Elements::default();
+    let mut addresses4 = Elements::default();
+    let mut addresses6 = Elements::default();
+    for (port, check) in spoof_checks {
+        let is_interface_name = (1..=NAME_LIMIT).contains(&port.len()) && !port.contains('\0');
+        if !is_interface_name {
+            continue;
+        }
+        let mac = check.mac.octets();
+        ports.insert(Element::Interface(port.clone()));
+        pinned.insert(Element::Mac(mac));
+        macs.insert(Element::InterfaceMac(port.clone(), mac));
+
+        // A port with the MAC address of a VXLAN device gets no IP address, so that its frames
+        // never match the `shortcuts`.
+        if check.mac.is_vxlan() {
+            continue;
+        }
+        let assigned = check.addresses.iter().map(IpAddr::to_canonical);
+        for address in assigned.chain([check.mac.link_local().into()]) {
+            match address {
+                IpAddr::V4(ipv4) => {
+                    addresses4.insert(Element::InterfaceMacIpv4(port.clone(), mac, ipv4))
                 }
-                IpAddr::V6(_) => Element::InterfaceAddress(name.clone(), address),
-            };
-            addresses
-                .filter(|address| address.is_ipv4() == four)
-                .map(element)
-                .collect::<Vec<_>>()
-        };
-        // Omit ports that use the MAC address of a VXLAN device, so that their frames never match
-        // the `shortcuts`.
-        spoof_checks()
-            .filter(|(_, spoof_check)| !spoof_check.mac.is_vxlan())
-            .flat_map(of)
-            .collect()
-    };
-    let macs =
-        spoof_checks().map(|(name, check)| Element::InterfaceMac(name.clone(), check.mac.octets()));
+                IpAddr::V6(_) => {
+                    addresses6.insert(Element::InterfaceAddress(port.clone(), address))
+                }
+            }
+        }
+    }
+
     let sets = [
-        (
-            PORTS,
-            Key::Interface,
-            spoof_checks()
-                .map(|(name, _)| Element::Interface(name.clone()))
-                .collect(),
-        ),
-        (MACS, Key::InterfaceMac, macs.clone().collect()),
-        (
-            PINNED,
-            Key::Mac,
-            spoof_checks()
-                .map(|(_, check)| Element::Mac(check.mac.octets()))
-                .collect(),
-        ),
-        (NDP_MACS, Key::InterfaceNdpMac, macs.collect()),
-        (ADDRESSES4, Key::InterfaceMacIpv4, addresses(true)),
-        (ADDRESSES6, Key::InterfaceIpv6, addresses(false)),
-        (NDP_TARGETS, Key::InterfaceNdpTarget, addresses(false)),
+        (PORTS, Key::Interface, ports),
+        (PINNED, Key::Mac, pinned),
+        (MACS, Key::InterfaceMac, macs.clone()),
+        (NDP_MACS, Key::InterfaceNdpMac, macs),
+        (ADDRESSES4, Key::InterfaceMacIpv4, addresses4),
+        (ADDRESSES6, Key::InterfaceIpv6, addresses6.clone()),
+        (NDP_TARGETS, Key::InterfaceNdpTarget, addresses6),
     ];
     sets.into_iter()
         .map(|(name, key, elements)| (name.to_owned(), Set::new(key, elements)))

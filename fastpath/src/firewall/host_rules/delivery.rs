@@ -6,15 +6,16 @@
 //! down. So the copies are dropped at the other ports:
 //!
 //! ```text
-//!   set unchecked      { type ifname }                                         the ports without a spoof check
-//!   set unchecked_macs { type ifname . ether_addr }                            their containers' own addresses
-//!   set taken_over     { type ifname . ether_addr; flags dynamic,timeout }     Weft MAC addresses they have sent from
+//!   set unchecked      { type ifname }                      # the ports without a spoof check
+//!   set unchecked_macs { type ifname . ether_addr }         # their containers' own addresses
+//!   # Weft MAC addresses they have sent from
+//!   set taken_over     { type ifname . ether_addr; flags dynamic,timeout }
 //!
 //!   chain prerouting  { …  ether saddr 0a:58:* update @taken_over { iifname . ether saddr } }
 //!   chain postrouting { oifname "wv*" jump deliver  … }
 //!   chain deliver {
-//!     oifname . ether daddr @macs accept                                       (`macs`, `ports`: see `anti_spoofing`)
-//!     igmp type { 0x12, 0x16 } oifname @ports drop                             (and the same for MLDv1)
+//!     oifname . ether daddr @macs accept                    # `macs`, `ports`: see `anti_spoofing`
+//!     igmp type { 0x12, 0x16 } oifname @ports drop          # and the same for MLDv1
 //!     ether daddr & 01:00:00:00:00:00 != 0 accept
 //!     oifname @ports drop
 //!     oifname . ether daddr @unchecked_macs accept
@@ -61,24 +62,16 @@ const FOR_ANOTHER: &str = "unicast for another container";
 /// Returns the nftables sets for containers without a spoof check. `unchecked` maps each host veth
 /// to its container's MAC address.
 pub(super) fn sets(unchecked: &BTreeMap<String, MacAddr>) -> [(String, Set); 3] {
-    let ports = unchecked.keys().cloned().map(Element::Interface);
     let macs = unchecked
         .iter()
         .map(|(port, mac)| Element::InterfaceMac(port.clone(), mac.octets()));
-    [
-        (
-            UNCHECKED.to_owned(),
-            Set::new(Key::Interface, ports.collect()),
-        ),
-        (
-            UNCHECKED_MACS.to_owned(),
-            Set::new(Key::InterfaceMac, macs.collect()),
-        ),
-        (
-            TAKEN_OVER.to_owned(),
-            Set::dynamic(Key::InterfaceMac, TAKEN_OVER_TIMEOUT, Set::GROWING),
-        ),
-    ]
+    let taken_over = Set::dynamic(Key::InterfaceMac, TAKEN_OVER_TIMEOUT, Set::GROWING);
+    let sets = [
+        (UNCHECKED, Set::interfaces(unchecked.keys())),
+        (UNCHECKED_MACS, Set::new(Key::InterfaceMac, macs.collect())),
+        (TAKEN_OVER, taken_over),
+    ];
+    sets.map(|(name, set)| (name.to_owned(), set))
 }
 
 /// Returns the rule that adds a frame's input port and source MAC address to the `taken_over` set.

@@ -2,11 +2,13 @@
 //! one container cannot fill the server's receive queue.
 //!
 //! ```text
-//!   set dns_clients { type ifname; flags dynamic,timeout }        ports that send to the DNS server
+//!   set dns_clients { type ifname; flags dynamic,timeout }     # ports that send to the DNS server
 //!
 //!   chain input {
 //!     ip daddr <server> iifname "weft-*" counter drop
-//!     ip daddr <server> update @dns_clients { iifname limit rate over 5000/second burst 2000 packets } counter drop
+//!     ip daddr <server>
+//!       update @dns_clients { iifname limit rate over 5000/second burst 2000 packets }
+//!       counter drop
 //!   }
 //! ```
 //!

@@ -3,18 +3,22 @@
 //!
 //! ```text
 //!   chain flood {
-//!     meta length > <MTU> goto flood_gso                       like `flood_data`, with 1/128 of its rates
+//!     meta length > <MTU> goto flood_gso              # like `flood_data`, with 1/128 of its rates
 //!     ether daddr @control goto flood_control
 //!     ether type arp goto flood_arp
-//!     ether daddr 33:33:ff:* goto flood_arp                    neighbour solicitations
+//!     ether daddr 33:33:ff:* goto flood_arp           # neighbour solicitations
 //!     goto flood_data
 //!   }
-//!   chain flood_control { update @control_rates { iifname . ether daddr limit rate over … } goto flood_data }
+//!   chain flood_control {
+//!     update @control_rates { iifname . ether daddr limit rate over … } goto flood_data
+//!   }
 //!   chain flood_arp     { update @arp_rates { iifname limit rate over … } counter drop }
 //!   chain flood_data {
-//!     ether daddr ff:ff:ff:ff:ff:ff update @broadcast_rates { iifname limit rate over … } update @storms { iifname }
+//!     ether daddr ff:ff:ff:ff:ff:ff
+//!       update @broadcast_rates { iifname limit rate over … } update @storms { iifname }
 //!     iifname @storms counter drop
-//!     ether daddr != ff:ff:ff:ff:ff:ff update @multicast_rates { iifname limit rate over … } counter drop
+//!     ether daddr != ff:ff:ff:ff:ff:ff
+//!       update @multicast_rates { iifname limit rate over … } counter drop
 //!   }
 //! ```
 //!
@@ -87,28 +91,22 @@ pub(super) fn is_multicast(rule: RuleBuilder) -> RuleBuilder {
 }
 
 pub(super) fn sets() -> [(String, Set); 8] {
+    // Each group has one MAC address for IPv4 (RFC 1112), and one for IPv6 (RFC 2464).
     let groups = CONTROL_GROUPS
         .into_iter()
         .flat_map(|last| [[1, 0, 0x5e, 0, 0, last], [0x33, 0x33, 0, 0, 0, last]]);
     let rates = |key| Set::dynamic(key, RATE_TIMEOUT, Set::GROWING);
+    let control = groups.chain([BRIDGE_GROUP]).map(Element::Mac);
+    let storms = Set::dynamic(Key::Interface, STORM_TIMEOUT, Set::GROWING);
     let sets = [
-        (
-            CONTROL,
-            Set::new(
-                Key::Mac,
-                groups.chain([BRIDGE_GROUP]).map(Element::Mac).collect(),
-            ),
-        ),
+        (CONTROL, Set::new(Key::Mac, control.collect())),
         (CONTROL_RATES, rates(Key::InterfaceMac)),
         (ARP_RATES, rates(Key::Interface)),
         (BROADCAST_RATES, rates(Key::Interface)),
         (MULTICAST_RATES, rates(Key::Interface)),
         (GSO_BROADCAST_RATES, rates(Key::Interface)),
         (GSO_MULTICAST_RATES, rates(Key::Interface)),
-        (
-            STORMS,
-            Set::dynamic(Key::Interface, STORM_TIMEOUT, Set::GROWING),
-        ),
+        (STORMS, storms),
     ];
     sets.map(|(name, set)| (name.to_owned(), set))
 }

@@ -6,8 +6,10 @@
 //! rules are:
 //!
 //! ```text
-//! -i <bridge> -j ACCEPT                                                  the first two
-//! -o <bridge> -m conntrack --ctstate RELATED,ESTABLISHED,DNAT -j ACCEPT  the replies, and published ports
+//! # the first two
+//! -i <bridge> -j ACCEPT
+//! # the replies, and published ports
+//! -o <bridge> -m conntrack --ctstate RELATED,ESTABLISHED,DNAT -j ACCEPT
 //! ```
 //!
 //! A host that announces subnets has a plain `-o <bridge>` as its second rule, because their
@@ -93,7 +95,7 @@ pub enum Locator {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RuleKind {
     /// A rule tagged with this bridge's name. Holds the accept rule that it matches, or `None` if
-    /// it matches neither.
+    /// it matches none.
     Ours(Option<Accept>),
     /// A rule tagged with the name of another Weft bridge.
     OtherBridge,
@@ -167,7 +169,7 @@ impl Accept {
     /// `iptables-nft` can parse it too.
     pub(crate) fn rule(self, bridge: &BridgeName, is_native: bool) -> Rule {
         let name = bridge.as_str();
-        let rule = Rule::new(mark(bridge));
+        let rule = Rule::new(tag(bridge));
         let rule = match self {
             Self::FromBridge => rule.iifname(name),
             Self::Replies if is_native => rule.oifname(name).ct_status(KNOWN_STATUS),
@@ -183,7 +185,7 @@ impl Accept {
     pub(crate) fn is_native(rules: &[(u64, Rule)]) -> bool {
         let foreign = rules
             .iter()
-            .filter(|(_, rule)| !rule.comment.starts_with(MARK));
+            .filter(|(_, rule)| !rule.comment.starts_with(TAG));
         foreign
             .flat_map(|(_, rule)| rule.expressions.iter())
             .any(|part| matches!(part, Expression::Ct(_)))
@@ -191,7 +193,7 @@ impl Accept {
 
     /// Returns the rule as `iptables -S` prints it.
     pub(crate) fn words(self, bridge: &BridgeName) -> Vec<String> {
-        let mark = mark(bridge);
+        let tag = tag(bridge);
         let words = match self {
             Self::FromBridge => vec!["-i", bridge.as_str()],
             Self::ToBridge => vec!["-o", bridge.as_str()],
@@ -206,7 +208,7 @@ impl Accept {
                 ]
             }
         };
-        let end = ["-m", "comment", "--comment", &mark, "-j", "ACCEPT"];
+        let end = ["-m", "comment", "--comment", &tag, "-j", "ACCEPT"];
         words.into_iter().chain(end).map(str::to_owned).collect()
     }
 }
@@ -215,10 +217,10 @@ impl Accept {
 const KNOWN_STATUS: u32 = status::EXPECTED | status::CONFIRMED | status::DNAT;
 
 /// The tag in the comment of our rules. The name of the bridge follows it.
-const MARK: &str = "weft/";
+const TAG: &str = "weft/";
 
-fn mark(bridge: &BridgeName) -> String {
-    format!("{MARK}{bridge}")
+fn tag(bridge: &BridgeName) -> String {
+    format!("{TAG}{bridge}")
 }
 
 impl RuleKind {
@@ -230,9 +232,9 @@ impl RuleKind {
         accept: Option<Accept>,
         drops_everything: bool,
     ) -> Self {
-        if comment == mark(bridge) {
+        if comment == tag(bridge) {
             Self::Ours(accept)
-        } else if comment.starts_with(MARK) {
+        } else if comment.starts_with(TAG) {
             Self::OtherBridge
         } else if drops_everything {
             Self::DropsEverything
@@ -286,8 +288,13 @@ pub(crate) fn plan_forward(
             let RuleKind::Ours(accept) = found else {
                 continue;
             };
-            let is_right = (begin..end).contains(&index);
-            if !(is_right && accept.is_some_and(|accept| missing.remove(&accept))) {
+            // A rule stays if it is wanted, in the right place, and the first of its kind there.
+            if let Some(accept) = accept
+                && missing.contains(accept)
+                && (begin..end).contains(&index)
+            {
+                missing.remove(accept);
+            } else {
                 changes.push(ForwardChange::Remove {
                     backend,
                     at: at.clone(),

@@ -11,8 +11,8 @@
 //!   chain prerouting { iifname "veth*" iifname != @known goto unknown }
 //!   chain unknown {
 //!     ether saddr @taken counter drop
-//!     ip saddr @taken-4 counter drop                and the same for ARP, IPv6 and neighbour advertisements
-//!     arp daddr ip @gateway drop                    only while the bridge needs permits
+//!     ip saddr @taken-4 counter drop     # and the same for ARP, IPv6 and neighbour advertisements
+//!     arp daddr ip @gateway drop         # only while the bridge needs permits
 //!   }
 //! }
 //! ```
@@ -88,11 +88,7 @@ pub(crate) fn plan(
     let wanted =
         (needs_permits || !checks.is_empty()).then(|| table(checks, bridge, needs_permits));
     let summary = format!("{} ports are known", checks.len());
-    Table::plan_parts(
-        wanted.as_ref().map(|table| (table, summary.as_str())),
-        found,
-        WHAT,
-    )
+    Table::plan_parts(wanted.as_ref(), found, WHAT, &summary)
 }
 
 fn table(

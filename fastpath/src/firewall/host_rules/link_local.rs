@@ -18,7 +18,7 @@
 //!   chain prerouting { ether daddr 01:80:c2:00:00:00/44 jump link-local … }
 //!   chain link-local {
 //!     iifname @interfaces counter drop
-//!     iifname "veth*" counter drop                    a port of Docker that the router has not found yet
+//!     iifname "veth*" counter drop            # a port of Docker that the router has not found yet
 //!   }
 //! }
 //! ```

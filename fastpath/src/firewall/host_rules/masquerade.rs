@@ -5,9 +5,12 @@
 //! table ip weft-<bridge> {
 //!   chain postrouting {
 //!     type nat hook postrouting priority 100; policy accept;
-//!     ip saddr <range> ip daddr != <range> ip daddr != 224.0.0.0/4 oifname != <bridge> masquerade fully-random
-//!     ip saddr != <range> ip daddr <range> oifname <bridge> fib saddr type local masquerade fully-random
-//!     ip saddr != <range> ip daddr <range> oifname <bridge> ct status dnat ip daddr != @here masquerade fully-random
+//!     ip saddr <range> ip daddr != <range> ip daddr != 224.0.0.0/4 oifname != <bridge>
+//!       masquerade fully-random
+//!     ip saddr != <range> ip daddr <range> oifname <bridge> fib saddr type local
+//!       masquerade fully-random
+//!     ip saddr != <range> ip daddr <range> oifname <bridge> ct status dnat
+//!       ip daddr != @here masquerade fully-random
 //!   }
 //! }
 //! ```

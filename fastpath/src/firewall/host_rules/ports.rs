@@ -3,22 +3,24 @@
 //!
 //! ```text
 //! table bridge weft-<bridge> {
-//!   set newcomers  { type ifname; flags dynamic,timeout }                 ports that send from new MAC addresses
-//!   set senders    { type ifname . ether_addr; flags dynamic,timeout }    source MAC addresses seen on each port
+//!   # ports that send from new MAC addresses
+//!   set newcomers  { type ifname; flags dynamic,timeout }
+//!   # source MAC addresses seen on each port
+//!   set senders    { type ifname . ether_addr; flags dynamic,timeout }
 //!   (and the sets of `anti_spoofing`, `uplinks`, `delivery`, `dns` and `flood`)
 //!
 //!   chain prerouting {
 //!     type filter hook prerouting priority -300; policy accept;
-//!     pkttype host iifname "weft-*" meta mark set <overlay>               see `vxlan::filter::outbound`
-//!     iifname != "wv*" accept                                             not a container port
+//!     pkttype host iifname "weft-*" meta mark set <overlay>        # see `vxlan::filter::outbound`
+//!     iifname != "wv*" accept                                      # not a container port
 //!     (the shortcut for IPv4 from checked ports, see `anti_spoofing`)
-//!     iifname "weft-*" accept                                             uplinks, if the bridge's name begins with wv
-//!     iifgroup != <ours> accept                                           interfaces of other programs
+//!     iifname "weft-*" accept  # uplinks, if the bridge's name begins with wv
+//!     iifgroup != <ours> accept                                    # interfaces of other programs
 //!     ether saddr & ff:ff:00:00:00:00 == 06:77:00:00:00:00 counter drop
 //!     ether daddr & ff:ff:00:00:00:00 == 06:77:00:00:00:00 counter drop
-//!     ether daddr & 01:00:00:00:00:00 != 0 jump flood                     see `flood`
+//!     ether daddr & 01:00:00:00:00:00 != 0 jump flood              # see `flood`
 //!     (two rules for checked ports, see `anti_spoofing`)
-//!     iifname . ether saddr @unchecked_macs accept                        the container's own address takes no token
+//!     iifname . ether saddr @unchecked_macs accept  # the container's own address takes no token
 //!     iifname . ether saddr @senders accept
 //!     update @newcomers { iifname limit rate over 26/minute burst 128 packets } counter drop
 //!     update @senders { iifname . ether saddr }
@@ -41,9 +43,7 @@ use weft_nftables::field::{ETHER_DADDR, ETHER_SADDR, IIFNAME};
 use weft_nftables::{Key, Limit, Rule, Set, Table};
 use weft_problem::DropReason;
 
-use super::{
-    HostRules, LocalPorts, PortLimits, anti_spoofing, delivery, dns, flood, link_local, uplinks,
-};
+use super::{HostRules, PortLimits, anti_spoofing, delivery, dns, flood, link_local, uplinks};
 use crate::MacAddr;
 use crate::drops::{Blame, DropExt as _, with_counters};
 use crate::names::{BridgeName, GROUP, HOST_VETH_PREFIX};
@@ -58,49 +58,45 @@ const AGEING_MINUTES: u32 = 5;
 
 /// Builds the nftables table.
 pub(super) fn table(bridge: &BridgeName, wanted: &HostRules) -> Table {
-    let mut rules = wanted
-        .local_ports
-        .map(|_| every_port(bridge))
-        .unwrap_or_default();
-    rules.extend(anti_spoofing::ingress_rules());
-    let mut sets = anti_spoofing::sets(&wanted.spoof_checks);
-    sets.extend([uplinks::set(&wanted.local_addresses)]);
+    let mut table = Table {
+        chains: anti_spoofing::chains(),
+        sets: anti_spoofing::sets(&wanted.spoof_checks),
+        ..Table::default()
+    };
+    table.chains.extend([delivery::chain()]);
+    table.sets.extend(delivery::sets(&wanted.unchecked));
+    table.chains.extend(uplinks::chains());
+    table.sets.extend([uplinks::set(&wanted.local_addresses)]);
+
+    let mut prerouting = Vec::new();
     let mut input = Vec::new();
-    sets.extend(delivery::sets(&wanted.unchecked));
-    let mut chains = anti_spoofing::chains();
-    if let Some(LocalPorts {
-        limits,
-        name_server,
-        mtu,
-    }) = wanted.local_ports
-    {
-        chains.extend(flood::chains(limits, mtu));
-        sets.extend(flood::sets());
-        rules.extend(senders(limits));
-        let ports = |timeout| Set::dynamic(Key::Interface, timeout, Set::GROWING);
-        sets.insert(NEWCOMERS.to_owned(), ports(2 * AGEING));
-        sets.insert(
-            SENDERS.to_owned(),
-            Set::dynamic(Key::InterfaceMac, AGEING, Set::GROWING),
-        );
-        if let Some(name_server) = name_server {
-            input.extend(dns::rules(bridge, name_server, limits.dns));
-            sets.insert(dns::CLIENTS.to_owned(), ports(flood::RATE_TIMEOUT));
+    if wanted.local_ports.is_some() {
+        prerouting.extend(every_port(bridge));
+    }
+    // Frames from checked ports leave the chain here, so its later rules see only the others.
+    prerouting.extend(anti_spoofing::ingress_rules());
+    if let Some(local) = wanted.local_ports {
+        table.chains.extend(flood::chains(local.limits, local.mtu));
+        table.sets.extend(flood::sets());
+
+        let dynamic = |key, timeout| Set::dynamic(key, timeout, Set::GROWING);
+        prerouting.extend(senders(local.limits));
+        table.add_set(NEWCOMERS, dynamic(Key::Interface, 2 * AGEING));
+        table.add_set(SENDERS, dynamic(Key::InterfaceMac, AGEING));
+        if let Some(name_server) = local.name_server {
+            input.extend(dns::rules(bridge, name_server, local.limits.dns));
+            table.add_set(dns::CLIENTS, dynamic(Key::Interface, flood::RATE_TIMEOUT));
         }
     }
+    prerouting.push(delivery::remember_sender());
     input.push(link_local::input_rule());
-    rules.push(delivery::remember_sender());
-    chains.extend([delivery::chain()]);
-    chains.extend(uplinks::chains());
-    let leaving = [vec![delivery::dispatch()], uplinks::dispatch(bridge)].concat();
-    chains.insert("prerouting".to_owned(), pipeline::PORTS_IN.with(rules));
-    chains.insert("input".to_owned(), pipeline::PORTS_TO_HOST.with(input));
-    chains.insert("postrouting".to_owned(), pipeline::PORTS_OUT.with(leaving));
-    with_counters(Table {
-        flags: 0,
-        chains,
-        sets,
-    })
+    let mut postrouting = vec![delivery::dispatch()];
+    postrouting.extend(uplinks::dispatch(bridge));
+
+    table.add_chain("prerouting", pipeline::PORTS_IN.with(prerouting));
+    table.add_chain("input", pipeline::PORTS_TO_HOST.with(input));
+    table.add_chain("postrouting", pipeline::PORTS_OUT.with(postrouting));
+    with_counters(table)
 }
 
 /// Returns the rules for every local port, with or without a spoof check.

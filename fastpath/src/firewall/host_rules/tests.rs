@@ -412,11 +412,14 @@ prop_compose! {
         (any::<bool>(), vec(0usize..6, 0..8)),
         0..5,
     )) -> BTreeMap<ForwardBackend, ForwardChain> {
-        let [first, second] = Accept::USUAL.map(|accept| RuleKind::Ours(Some(accept)));
-        let kinds =
-            [first, second, RuleKind::Ours(None), RuleKind::OtherBridge, RuleKind::Foreign, RuleKind::DropsEverything];
-        let rules = |rules: Vec<usize>| rules.into_iter().map(|kind| kinds[kind]).collect::<Vec<_>>();
-        found.into_iter().map(|(backend, (drops, found))| (backend, chain(drops, &rules(found)))).collect()
+        use RuleKind::{DropsEverything, Foreign, OtherBridge, Ours};
+        let [first, second] = Accept::USUAL.map(|accept| Ours(Some(accept)));
+        let kinds = [first, second, Ours(None), OtherBridge, Foreign, DropsEverything];
+        let chains = found.into_iter().map(|(backend, (drops, indices))| {
+            let rules: Vec<_> = indices.into_iter().map(|index| kinds[index]).collect();
+            (backend, chain(drops, &rules))
+        });
+        chains.collect()
     }
 }
 
@@ -428,17 +431,22 @@ proptest! {
         wanted6 in any::<bool>(),
     ) {
         let mut actual = PolicyState { forward, ..PolicyState::default() };
-        let desired_state = HostRules { forward: wanted, forward6: wanted6, ..HostRules::default() };
+        let desired_state =
+            HostRules { forward: wanted, forward6: wanted6, ..HostRules::default() };
         let changes = plan_policy(&BridgeName::default(), &desired_state, &actual);
         run(&mut actual, &changes);
         for (backend, chain) in &actual.forward {
             let wanted = desired_state.forwards(*backend);
             let found = || chain.rules.iter().map(|(_, found)| *found);
-            let ours: Vec<RuleKind> = found().filter(|found| matches!(found, RuleKind::Ours(_))).collect();
-            let foreign = found().any(|found| matches!(found, RuleKind::Foreign | RuleKind::DropsEverything));
+            let ours: Vec<RuleKind> =
+                found().filter(|found| matches!(found, RuleKind::Ours(_))).collect();
+            let foreign =
+                found().any(|found| matches!(found, RuleKind::Foreign | RuleKind::DropsEverything));
             let count = if wanted && (chain.drops || foreign) { Accept::USUAL.len() } else { 0 };
             prop_assert_eq!(ours.len(), count);
-            prop_assert!(Accept::USUAL.iter().all(|accept| count == 0 || ours.contains(&RuleKind::Ours(Some(*accept)))));
+            for accept in Accept::USUAL {
+                prop_assert!(count == 0 || ours.contains(&RuleKind::Ours(Some(accept))));
+            }
         }
         prop_assert_eq!(plan_policy(&BridgeName::default(), &desired_state, &actual), vec![]);
     }

@@ -6,8 +6,10 @@ use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use nix::ifaddrs::getifaddrs;
 use weft_nftables::{Conntrack, Flow, TableChange};
 
+use super::diagnosis::ip_of;
 use super::legacy;
 use crate::error::Error;
 use crate::firewall::host_rules::HostRules;
@@ -53,14 +55,15 @@ impl ConntrackCleaner {
     /// Whether any table other than `own_table` can perform DNAT. Returns true if that cannot be
     /// determined.
     pub(super) fn others_translate(&self, own_table: &str) -> bool {
-        [legacy::IPV4, legacy::IPV6]
+        let mut legacy_tables = [legacy::IPV4, legacy::IPV6]
             .iter()
-            .flat_map(legacy::Tables::loaded)
-            .any(|name| name == "nat")
-            || self
-                .kernel
-                .as_ref()
-                .is_some_and(|kernel| kernel.others_translate(own_table).unwrap_or(true))
+            .flat_map(legacy::Tables::loaded);
+        if legacy_tables.any(|name| name == "nat") {
+            return true;
+        }
+        self.kernel
+            .as_ref()
+            .is_some_and(|kernel| kernel.others_translate(own_table).unwrap_or(true))
     }
 
     /// Records changes to the nftables table for published ports, so that the next cleanup takes
@@ -96,41 +99,27 @@ impl ConntrackCleaner {
         rules: &HostRules,
         routing: &HostRouting,
     ) -> Result<(), Error> {
-        let HostRules {
-            nat, vips, subnets, ..
-        } = rules;
-        let mut stale = Stale::between(&self.settled, nat, std::mem::take(&mut self.rewritten));
-        if std::mem::take(&mut self.began_tracking) {
-            stale.get_or_insert_default().add_all_containers(nat);
-        }
-        if self.settled != *nat {
-            self.settled = nat.clone();
-        }
-        let mut vip_change = None;
-        if self
-            .settled_vips
-            .as_ref()
-            .is_none_or(|before| vips.may_invalidate(before))
-        {
-            vip_change = self
-                .settled_vips
-                .replace(vips.clone())
-                .map(|before| (before, vips.clone()));
-            stale = stale.or(vip_change.as_ref().map(|_| Stale::default()));
-        }
+        let subnets = &rules.subnets;
+        let nat_change = self.settle_nat(&rules.nat);
+        let vip_change = self.settle_vips(&rules.vips);
         let routes = Bypassing::new(subnets, routing);
-        let lacked_rules =
-            std::mem::take(&mut self.lacked_subnet_rules) && !subnets.routes.is_empty();
+        let lacked_rules = self.lacked_subnet_rules && !subnets.routes.is_empty();
+        self.lacked_subnet_rules = false;
         let mut route_change = None;
         if lacked_rules || routes != self.settled_routes {
             self.settled_routes = routes.clone();
             route_change = Some(subnets.clone());
-            stale.get_or_insert_default();
         }
-        let (Some(stale), Some(kernel)) = (stale.filter(|_| has_entries()), self.kernel.clone())
-        else {
+
+        let has_changed = nat_change.is_some() || vip_change.is_some() || route_change.is_some();
+        if !has_changed || !has_entries() {
+            return Ok(());
+        }
+        let Some(kernel) = self.kernel.clone() else {
             return Ok(());
         };
+
+        let stale = nat_change.unwrap_or_default();
         let failed = |error: io::Error| {
             Error::kernel(
                 "stale conntrack entries (module nf_conntrack_netlink)",
@@ -144,12 +133,24 @@ impl ConntrackCleaner {
             BTreeSet::new()
         };
         let is_stale = move |flow: &Flow| {
-            stale.contains(flow, &host)
-                || vip_change.as_ref().is_some_and(|(before, now)| now.invalidates(before, flow))
-                || route_change.as_ref().is_some_and(|subnets| routes.predates_route(flow, subnets))
-                // Without its entry, a reply of this host would count as a connection of its own.
-                || lacked_rules && routes.predates_table(flow) && !host.contains(&flow.server.ip())
+            if stale.contains(flow, &host) {
+                return true;
+            }
+            if let Some((before, now)) = &vip_change
+                && now.invalidates(before, flow)
+            {
+                return true;
+            }
+            if let Some(subnets) = &route_change
+                && routes.predates_route(flow, subnets)
+            {
+                return true;
+            }
+            // Without its entry, a reply of this host would count as a connection of its own.
+            lacked_rules && routes.predates_table(flow) && !host.contains(&flow.server.ip())
         };
+
+        // Dumping the conntrack table of a busy host takes a long time.
         let deleting = tokio::task::spawn_blocking(move || kernel.delete(is_stale));
         let count = deleting
             .await
@@ -157,6 +158,32 @@ impl ConntrackCleaner {
             .map_err(failed)?;
         tracing::debug!(count, "deleted stale conntrack entries");
         Ok(())
+    }
+
+    /// Records the NAT state, and returns which entries have become stale since the last one.
+    fn settle_nat(&mut self, nat: &Nat) -> Option<Stale> {
+        let mut stale = Stale::between(&self.settled, nat, self.rewritten);
+        if self.began_tracking {
+            stale.get_or_insert_default().add_all_containers(nat);
+        }
+        self.rewritten = false;
+        self.began_tracking = false;
+        if self.settled != *nat {
+            self.settled = nat.clone();
+        }
+        stale
+    }
+
+    /// Records the VIP state. Returns the previous and the new one, if entries may have become
+    /// stale.
+    fn settle_vips(&mut self, vips: &DesiredVips) -> Option<(DesiredVips, DesiredVips)> {
+        if let Some(before) = &self.settled_vips
+            && !vips.may_invalidate(before)
+        {
+            return None;
+        }
+        let before = self.settled_vips.replace(vips.clone())?;
+        Some((before, vips.clone()))
     }
 }
 
@@ -167,14 +194,5 @@ pub(super) fn has_entries() -> bool {
 }
 
 fn host_addresses() -> io::Result<BTreeSet<IpAddr>> {
-    let mut found = BTreeSet::new();
-    for address in nix::ifaddrs::getifaddrs()?.filter_map(|interface| interface.address) {
-        found.extend(address.as_sockaddr_in().map(|ipv4| IpAddr::from(ipv4.ip())));
-        found.extend(
-            address
-                .as_sockaddr_in6()
-                .map(|ipv6| IpAddr::from(ipv6.ip())),
-        );
-    }
-    Ok(found)
+    Ok(getifaddrs()?.filter_map(|entry| ip_of(&entry)).collect())
 }

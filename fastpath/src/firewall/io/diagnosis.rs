@@ -43,7 +43,6 @@ impl OtherFirewalls {
     /// Fails if the kernel rejects a request, or an iptables-legacy table is replaced during the
     /// read.
     pub fn read() -> io::Result<Self> {
-        let read = |path: String| std::fs::read_to_string(path).unwrap_or_default();
         let mut legacy = Vec::new();
         for (family, tables) in [(Family::Ipv4, IPV4), (Family::Ipv6, IPV6)] {
             for name in tables.loaded().iter().filter(|name| *name != "nat") {
@@ -51,11 +50,8 @@ impl OtherFirewalls {
             }
         }
         let is_on = |prefix| {
-            read(format!(
-                "/proc/sys/net/bridge/bridge-nf-call-{prefix}tables"
-            ))
-            .trim()
-                == "1"
+            let path = format!("/proc/sys/net/bridge/bridge-nf-call-{prefix}tables");
+            std::fs::read_to_string(path).is_ok_and(|value| value.trim() == "1")
         };
         Ok(Self {
             generation: Ruleset::generation(),
@@ -108,18 +104,12 @@ fn route(addresses: &[InterfaceAddress], to: IpAddr) -> Option<Route> {
         Ipv6Addr::UNSPECIFIED.into()
     };
     let socket = UdpSocket::bind((any, 0)).ok()?;
+    // Connecting a UDP socket looks the route up, and sends nothing.
     socket.connect((to, 1)).ok()?;
     let source = socket.local_addr().ok()?.ip();
-    let owner = addresses.iter().find(|one| {
-        one.address.is_some_and(|address| {
-            address
-                .as_sockaddr_in()
-                .is_some_and(|address| address.ip() == source)
-                || address
-                    .as_sockaddr_in6()
-                    .is_some_and(|address| address.ip() == source)
-        })
-    })?;
+    let owner = addresses
+        .iter()
+        .find(|entry| ip_of(entry) == Some(source))?;
     let name = owner.interface_name.split(':').next()?; // Strip the address label (`eth0:1`).
     Some(Route {
         interface: Interface {
@@ -131,10 +121,21 @@ fn route(addresses: &[InterfaceAddress], to: IpAddr) -> Option<Route> {
     })
 }
 
+/// Returns the address of an entry of `getifaddrs`, if it is an IP address.
+pub(super) fn ip_of(entry: &InterfaceAddress) -> Option<IpAddr> {
+    let address = entry.address.as_ref()?;
+    match address.as_sockaddr_in() {
+        Some(ipv4) => Some(ipv4.ip().into()),
+        None => Some(address.as_sockaddr_in6()?.ip().into()),
+    }
+}
+
+/// Reads a table of iptables-legacy: first its size, and then its entries.
 fn legacy_table(family: Family, name: &str) -> io::Result<LegacyTable> {
-    let (domain, level) = match family == Family::Ipv6 {
-        true => (AddressFamily::Inet6, libc::IPPROTO_IPV6),
-        false => (AddressFamily::Inet, libc::IPPROTO_IP),
+    let (domain, level) = if family == Family::Ipv6 {
+        (AddressFamily::Inet6, libc::IPPROTO_IPV6)
+    } else {
+        (AddressFamily::Inet, libc::IPPROTO_IP)
     };
     let socket = socket(
         domain,
@@ -147,10 +148,8 @@ fn legacy_table(family: Family, name: &str) -> io::Result<LegacyTable> {
     sys::query_option(socket.as_fd(), level, GET_INFO, &mut info)?;
     let length: [u8; 4] = info.last_chunk().copied().unwrap_or_default();
     let mut entries = [&info[..NAME], &length].concat();
-    entries.resize(
-        BEFORE_ENTRIES + usize::try_from(u32::from_ne_bytes(length)).map_err(io::Error::other)?,
-        0,
-    );
+    let length = usize::try_from(u32::from_ne_bytes(length)).map_err(io::Error::other)?;
+    entries.resize(BEFORE_ENTRIES + length, 0);
     sys::query_option(socket.as_fd(), level, GET_ENTRIES, &mut entries)?;
     LegacyTable::parse(family, &info, &entries[BEFORE_ENTRIES..])
         .ok_or_else(|| io::Error::other(format!("cannot parse iptables-legacy table {name}")))

@@ -65,7 +65,7 @@ impl ForwardChains {
         desired: &HostRules,
         report: &mut ForwardReport,
     ) -> Result<(), Error> {
-        let mut open = Error::NotConverged {
+        let mut last_error = Error::NotConverged {
             rounds: ROUNDS,
             first: format!("FORWARD chain of {backend}"),
         };
@@ -91,11 +91,11 @@ impl ForwardChains {
                     }
                 }
                 // Another program changed the chain between the read and the write.
-                Err(error) if error.is(&[libc::ENOENT]) => open = error,
+                Err(error) if error.is(&[libc::ENOENT]) => last_error = error,
                 Err(error) => return Err(error),
             }
         }
-        Err(open)
+        Err(last_error)
     }
 
     /// Reads the host's existing FORWARD chains, by backend.
@@ -150,7 +150,10 @@ impl ForwardChains {
         let is_native = chain
             .read()?
             .is_some_and(|found| Accept::is_native(&found.rules));
-        let (mut remove, mut insert, mut end) = (Vec::new(), Vec::new(), None);
+        let mut remove = Vec::new();
+        let mut insert = Vec::new();
+        // A plan inserts all its rules at the same place.
+        let mut end = None;
         for change in changes {
             match change {
                 ForwardChange::Insert { accept, before, .. } => {

@@ -107,18 +107,14 @@ impl Tables {
     /// Returns the iptables arguments that insert a rule ahead of the rule `before`, or append it
     /// if there is no such rule.
     async fn insert_arguments(&self, before: Option<&Locator>) -> Result<Vec<String>, Error> {
-        let number = match before {
-            Some(Locator::Words(words)) => {
-                let rules = rules(&self.list().await?).position(|rule| rule == *words);
-                rules.map(|index| index + 1)
+        if let Some(Locator::Words(words)) = before {
+            let listing = self.list().await?;
+            if let Some(index) = rules(&listing).position(|rule| rule == *words) {
+                // iptables numbers the rules from one.
+                return Ok(words_of(&format!("-I FORWARD {}", index + 1)));
             }
-            Some(Locator::Handle(_)) | None => None,
-        };
-        Ok(words_of(
-            &number.map_or("-A FORWARD".to_owned(), |number| {
-                format!("-I FORWARD {number}")
-            }),
-        ))
+        }
+        Ok(words_of("-A FORWARD"))
     }
 
     async fn list(&self) -> Result<String, Error> {
@@ -136,17 +132,18 @@ impl Tables {
         for binary in self.binaries {
             let failed = |error: &io::Error| Error::kernel(&object, operation, error);
             match run(binary, &["--version".to_owned()]).await {
-                Ok((true, version, _)) if !version.contains("nf_tables") => {}
+                Ok(version) if version.succeeded && !version.stdout.contains("nf_tables") => {}
                 Ok(_) => continue,
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 Err(error) => return Err(failed(&error)),
             }
             let wait = ["-w", LOCK].map(str::to_owned);
             let all: Vec<String> = wait.into_iter().chain(arguments.iter().cloned()).collect();
-            return match run(binary, &all).await.map_err(|error| failed(&error))? {
-                (true, stdout, _) => Ok(stdout),
-                (false, _, stderr) => Err(failed(&io::Error::other(stderr.trim().to_owned()))),
-            };
+            let output = run(binary, &all).await.map_err(|error| failed(&error))?;
+            if !output.succeeded {
+                return Err(failed(&io::Error::other(output.stderr.trim())));
+            }
+            return Ok(output.stdout);
         }
         Err(Error::refused(
             object,
@@ -209,8 +206,14 @@ fn drops_everything(rule: &[String]) -> bool {
             .is_some_and(|action| action == "DROP" || action == "REJECT")
 }
 
-/// Runs a command to completion. Returns whether it succeeded, its stdout and its stderr.
-async fn run(binary: &str, arguments: &[String]) -> io::Result<(bool, String, String)> {
+struct Output {
+    succeeded: bool,
+    stdout: String,
+    stderr: String,
+}
+
+/// Runs a command to completion.
+async fn run(binary: &str, arguments: &[String]) -> io::Result<Output> {
     let mut command = Command::new(binary);
     command
         .args(arguments)
@@ -220,11 +223,11 @@ async fn run(binary: &str, arguments: &[String]) -> io::Result<(bool, String, St
     let ended = timeout(COMMAND_TIMEOUT, command.output()).await;
     let output = ended.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    Ok((
-        output.status.success(),
-        text(&output.stdout),
-        text(&output.stderr),
-    ))
+    Ok(Output {
+        succeeded: output.status.success(),
+        stdout: text(&output.stdout),
+        stderr: text(&output.stderr),
+    })
 }
 
 #[cfg(test)]

@@ -48,17 +48,17 @@ impl SavedRuleset {
             .filter(|path| has_our_table(path, bridge))
             .cloned()
             .collect();
-        std::mem::replace(&mut self.copies, copies) != self.copies
+        let has_changed = self.copies != copies;
+        self.copies = copies;
+        has_changed
     }
 }
 
 fn version(path: &Path) -> Option<(PathBuf, (SystemTime, u64))> {
     let metadata = fs::metadata(path).ok().filter(fs::Metadata::is_file)?;
-    // The remedy would replace a symbolic link by a file.
-    Some((
-        fs::canonicalize(path).ok()?,
-        (metadata.modified().ok()?, metadata.len()),
-    ))
+    // Symbolic links are resolved, because the remedy's `sed -i` would replace one by a file.
+    let path = fs::canonicalize(path).ok()?;
+    Some((path, (metadata.modified().ok()?, metadata.len())))
 }
 
 fn has_our_table(path: &Path, bridge: &BridgeName) -> bool {

@@ -60,13 +60,10 @@ impl GatewayPorts {
             port.namespace
                 .is_some_and(|namespace| ours.contains(&namespace))
         });
-        self.note_foreign(
-            foreign
-                .iter()
-                .filter(|port| port.carrier)
-                .map(|port| port.index),
-        );
+        let running = foreign.iter().filter(|port| port.carrier);
+        self.note_foreign(running.map(|port| port.index));
         let is_undecided = !self.is_shared && self.foreign.iter().flatten().next().is_some();
+
         self.pins.retain(|index, _| ports.contains_key(index));
         let new: Vec<&Seen> = own
             .into_iter()
@@ -79,13 +76,15 @@ impl GatewayPorts {
         };
         for port in &new {
             match self.read(kernel, port).await {
-                Ok(pin) => self.pins.extend(
-                    pin.filter(|pin| self.is_free(pin))
-                        .map(|pin| (port.index, pin)),
-                ),
+                Ok(Some(pin)) if self.is_free(&pin) => {
+                    self.pins.insert(port.index, pin);
+                }
+                Ok(_) => {}
                 Err(error) => {
-                    tracing::debug!(%error, "cannot read an interface; its container may have \
-                                             exited");
+                    tracing::debug!(
+                        %error,
+                        "cannot read an interface; its container may have exited"
+                    );
                 }
             }
         }
@@ -135,9 +134,10 @@ impl GatewayPorts {
             .remove(&index)
             .unwrap_or_default();
         let addresses = within(&self.subnets, &own);
-        Ok(mac
-            .filter(|_| !addresses.is_empty())
-            .map(|mac| Pin { mac, addresses }))
+        if addresses.is_empty() {
+            return Ok(None);
+        }
+        Ok(mac.map(|mac| Pin { mac, addresses }))
     }
 
     /// Whether no older port has one of these addresses.
@@ -178,11 +178,8 @@ fn is_port(host: &Observed, name: &str) -> bool {
 /// them.
 async fn stop_link_local_learning(kernel: &Kernel, host: &Observed) {
     let flag = Flag::LinkLocalLearning;
-    if host
-        .actual
-        .links
-        .get(GATEWAY_BRIDGE)
-        .is_some_and(|bridge| bridge.flags.get(&flag) == Some(&true))
+    if let Some(bridge) = host.actual.links.get(GATEWAY_BRIDGE)
+        && bridge.flags.get(&flag) == Some(&true)
     {
         let change = Change::Set {
             link: GATEWAY_BRIDGE.to_owned(),
@@ -190,8 +187,10 @@ async fn stop_link_local_learning(kernel: &Kernel, host: &Observed) {
             on: false,
         };
         if let Err(error) = apply::apply(kernel, &change).await {
-            tracing::warn!(%error, "containers can take each other's MAC addresses on \
-                                    {GATEWAY_BRIDGE}");
+            tracing::warn!(
+                %error,
+                "containers can take each other's MAC addresses on {GATEWAY_BRIDGE}"
+            );
         }
     }
 }

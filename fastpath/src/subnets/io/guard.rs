@@ -43,6 +43,7 @@ const NO_ANNOUNCER: [IpAddr; 2] = [
 pub(super) struct Guard {
     pub(super) table: u32,
     rules: BTreeMap<RoutingRule, RuleMessage>,
+    /// As for egress VIPs, `At` stands for `via`, `None` for `blackhole`, and `Here` for `throw`.
     routes: BTreeSet<(IpNet, VipOwner)>,
 }
 
@@ -98,50 +99,33 @@ impl Guard {
             .flat_map(|is_ipv4| rules::wanted(is_ipv4, subnets, ports, bridge))
             .map(|rule| (rule.clone(), rule.message(self.table)))
             .collect();
-        let write =
-            async |message, flags| match ask("guard route", "change", kernel.send(message, flags))
-                .await
-            {
-                // A route that was replaced, or that went with the bridge, needs no removal.
-                Err(error) if flags == NLM_F_ACK && error.is(&[libc::ESRCH, libc::ENOENT]) => {
-                    Ok(())
-                }
-                result => result.map(drop),
-            };
-        let create = NLM_F_CREATE | NLM_F_ACK;
+
         // In this order, a prefix is written before the wider ones that would capture its packets.
         // A next hop that the kernel refuses must not keep the blackholes and the rules out.
         let mut written = Ok(());
-        for (prefix, hop) in Vec::from_iter(routes.difference(&self.routes))
-            .into_iter()
-            .rev()
-        {
+        let missing: Vec<_> = routes.difference(&self.routes).collect();
+        for (prefix, hop) in missing.into_iter().rev() {
             let route = RouteNetlinkMessage::NewRoute(self.route(*prefix, *hop, index));
-            let result = write(route, create | NLM_F_REPLACE).await;
+            let result = send(kernel, route, NLM_F_CREATE | NLM_F_REPLACE).await;
             written = written.and(result);
         }
         // The guard's own rule comes last and goes first, so that it never captures the mesh.
-        for (_, rule) in rules
-            .iter()
-            .filter(|(rule, _)| !self.rules.contains_key(rule))
-        {
-            write(RouteNetlinkMessage::NewRule(rule.clone()), create).await?;
+        for (rule, message) in &rules {
+            if !self.rules.contains_key(rule) {
+                let request = RouteNetlinkMessage::NewRule(message.clone());
+                send(kernel, request, NLM_F_CREATE).await?;
+            }
         }
         written?;
+
         for (prefix, hop) in self.routes.difference(&routes) {
-            write(
-                RouteNetlinkMessage::DelRoute(self.route(*prefix, *hop, index)),
-                NLM_F_ACK,
-            )
-            .await?;
+            let route = self.route(*prefix, *hop, index);
+            remove(kernel, RouteNetlinkMessage::DelRoute(route)).await?;
         }
-        for (_, rule) in self
-            .rules
-            .iter()
-            .rev()
-            .filter(|(rule, _)| !rules.contains_key(rule))
-        {
-            write(RouteNetlinkMessage::DelRule(rule.clone()), NLM_F_ACK).await?;
+        for (rule, message) in self.rules.iter().rev() {
+            if !rules.contains_key(rule) {
+                remove(kernel, RouteNetlinkMessage::DelRule(message.clone())).await?;
+            }
         }
         self.routes = routes;
         self.rules = rules;
@@ -164,15 +148,27 @@ impl Guard {
     }
 }
 
+async fn send(kernel: &Kernel, message: RouteNetlinkMessage, flags: u16) -> Result<(), Error> {
+    let request = kernel.send(message, flags | NLM_F_ACK);
+    ask("guard route", "change", request).await?;
+    Ok(())
+}
+
+async fn remove(kernel: &Kernel, message: RouteNetlinkMessage) -> Result<(), Error> {
+    match send(kernel, message, 0).await {
+        // A route that was replaced, or that went with the bridge, needs no removal.
+        Err(error) if error.is(&[libc::ESRCH, libc::ENOENT]) => Ok(()),
+        result => result,
+    }
+}
+
 fn wanted_routes(subnets: &SubnetRoutes, host: &HostRouting) -> BTreeSet<(IpNet, VipOwner)> {
-    let mut routes = BTreeSet::new();
+    let mut routes = BTreeSet::<(IpNet, VipOwner)>::new();
     // A prefix sorts after those around it.
     for (prefix, target) in subnets.targets(host) {
         if !target.is_remote() {
-            if routes
-                .iter()
-                .any(|(wider, _): &(IpNet, _)| wider.contains(&prefix))
-            {
+            // It needs a `throw` only where a wider route would capture it.
+            if routes.iter().any(|(wider, _)| wider.contains(&prefix)) {
                 routes.insert((prefix, VipOwner::Here));
             }
             continue;

@@ -34,11 +34,8 @@ pub(super) struct Interface {
 
 pub(super) async fn interfaces(kernel: &Kernel) -> Result<BTreeMap<String, Interface>, Error> {
     let mut addresses = BTreeMap::<u32, BTreeSet<IpNet>>::new();
-    for message in all("addresses", "list", || {
-        kernel.handle.address().get().execute()
-    })
-    .await?
-    {
+    let dump = || kernel.handle.address().get().execute();
+    for message in all("addresses", "list", dump).await? {
         if message.header.scope == AddressScope::Universe && vip_mark(&message).is_none() {
             addresses
                 .entry(message.header.index)
@@ -51,8 +48,9 @@ pub(super) async fn interfaces(kernel: &Kernel) -> Result<BTreeMap<String, Inter
         let Some((name, link)) = foreign_link(kernel, index).await? else {
             continue;
         };
-        let is_bridge = link.attributes.iter().any(|attribute| {
-            matches!(attribute, LinkAttribute::LinkInfo(all) if all.contains(&LinkInfo::Kind(InfoKind::Bridge)))
+        let is_bridge = link.attributes.iter().any(|attribute| match attribute {
+            LinkAttribute::LinkInfo(infos) => infos.contains(&LinkInfo::Kind(InfoKind::Bridge)),
+            _ => false,
         });
         let bridge_mac = mac_of(&link).filter(|_| is_bridge);
         found.insert(
@@ -91,6 +89,7 @@ pub(super) async fn dump(
     .await
 }
 
+/// Returns the unicast routes among `messages` that leave by an interface which is not Weft's.
 pub(super) async fn foreign_routes(
     kernel: &Kernel,
     messages: &[RouteMessage],
@@ -140,6 +139,7 @@ pub(super) async fn foreign_routes(
     Ok(routes)
 }
 
+/// Returns an interface with its name, unless it is gone or is one of Weft's.
 async fn foreign_link(kernel: &Kernel, index: u32) -> Result<Option<(String, LinkMessage)>, Error> {
     let link = kernel
         .link_at(index)

@@ -19,56 +19,47 @@ use crate::names::BridgeName;
 use crate::pipeline::{BRIDGE_BITS, RULE_MARKED};
 use crate::vip::VipOwner;
 
-/// Writes a route and a rule for each mark, address and owner of that address. Removes the other
-/// ones whose mark has this `prefix`.
+/// Where the packets with one mark go.
+pub(crate) struct MarkedRoute {
+    /// The mark, which is also the number of the routing table.
+    pub(crate) mark: u32,
+    /// The address that the route is about. It gives the IP version, and names the route in errors.
+    pub(crate) address: IpAddr,
+    pub(crate) owner: VipOwner,
+}
+
+/// Writes these routes, each with its rule. Removes the other ones whose mark has this `prefix`.
 pub(crate) async fn converge(
     kernel: &Kernel,
     bridge: &BridgeName,
     prefix: u32,
-    wanted: &[(u32, IpAddr, VipOwner)],
+    wanted: &[MarkedRoute],
 ) -> Result<(), Error> {
-    let mut left = found(kernel, prefix).await?;
-    for &(mark, address, owner) in wanted {
-        let (object, is_ipv4) = (
-            format!("route to the owner of {address}"),
-            address.is_ipv4(),
-        );
+    let mut obsolete = found(kernel, prefix).await?;
+    for wanted in wanted {
+        let MarkedRoute { mark, address, .. } = *wanted;
+        let is_ipv4 = address.is_ipv4();
+        let object = format!("route to the owner of {address}");
         let index = sys::index(kernel.socket()?, bridge.as_str())
             .map_err(|error| Error::kernel(&object, "add", &error))?;
-        let route = RouteNetlinkMessage::NewRoute(route(mark, is_ipv4, owner, index));
-        ask(
-            &object,
-            "add",
-            kernel.send(route, NLM_F_CREATE | NLM_F_REPLACE | NLM_F_ACK),
-        )
-        .await?;
-        if !left.remove(&(mark, is_ipv4)) {
+        let route = RouteNetlinkMessage::NewRoute(route(mark, is_ipv4, wanted.owner, index));
+        let request = kernel.send(route, NLM_F_CREATE | NLM_F_REPLACE | NLM_F_ACK);
+        ask(&object, "add", request).await?;
+
+        let has_rule = obsolete.remove(&(mark, is_ipv4));
+        if !has_rule {
             let rule = RouteNetlinkMessage::NewRule(rule(mark, is_ipv4));
-            ask(
-                &format!("routing rule for {address}"),
-                "add",
-                kernel.send(rule, NLM_F_CREATE | NLM_F_ACK),
-            )
-            .await?;
+            let request = kernel.send(rule, NLM_F_CREATE | NLM_F_ACK);
+            ask(&format!("routing rule for {address}"), "add", request).await?;
         }
     }
-    for (mark, is_ipv4) in left {
+
+    for (mark, is_ipv4) in obsolete {
+        let route = RouteNetlinkMessage::DelRoute(any_route(mark, is_ipv4));
         // Ignore errors: the kernel has already deleted the route if the bridge was removed.
-        let _ = ask(
-            "route",
-            "remove",
-            kernel.send(
-                RouteNetlinkMessage::DelRoute(any_route(mark, is_ipv4)),
-                NLM_F_ACK,
-            ),
-        )
-        .await;
-        ask(
-            "routing rule",
-            "remove",
-            kernel.send(RouteNetlinkMessage::DelRule(rule(mark, is_ipv4)), NLM_F_ACK),
-        )
-        .await?;
+        let _ = ask("route", "remove", kernel.send(route, NLM_F_ACK)).await;
+        let rule = RouteNetlinkMessage::DelRule(rule(mark, is_ipv4));
+        ask("routing rule", "remove", kernel.send(rule, NLM_F_ACK)).await?;
     }
     Ok(())
 }
@@ -76,11 +67,11 @@ pub(crate) async fn converge(
 /// Returns (fwmark, is IPv4) for each routing rule with this prefix.
 async fn found(kernel: &Kernel, prefix: u32) -> Result<BTreeSet<(u32, bool)>, Error> {
     let mut marks = BTreeSet::new();
-    let rules = all_rules(kernel).await?;
-    for rule in rules.iter().filter(|rule| {
-        rule.attributes
-            .contains(&RuleAttribute::Priority(RULE_MARKED))
-    }) {
+    let priority = RuleAttribute::Priority(RULE_MARKED);
+    for rule in all_rules(kernel).await? {
+        if !rule.attributes.contains(&priority) {
+            continue;
+        }
         for attribute in &rule.attributes {
             if let RuleAttribute::FwMark(mark) = attribute
                 && mark & BRIDGE_BITS == prefix
@@ -96,11 +87,8 @@ async fn found(kernel: &Kernel, prefix: u32) -> Result<BTreeSet<(u32, bool)>, Er
 pub(crate) async fn all_rules(kernel: &Kernel) -> Result<Vec<RuleMessage>, Error> {
     let mut rules = Vec::new();
     for version in [IpVersion::V4, IpVersion::V6] {
-        match all("routing rules", "list", || {
-            kernel.handle.rule().get(version.clone()).execute()
-        })
-        .await
-        {
+        let dump = || kernel.handle.rule().get(version.clone()).execute();
+        match all("routing rules", "list", dump).await {
             Err(error) if error.is(&[libc::EOPNOTSUPP, libc::EAFNOSUPPORT]) => {}
             found => rules.extend(found?),
         }
@@ -120,7 +108,8 @@ pub(crate) fn family(is_ipv4: bool) -> AddressFamily {
 /// otherwise delete it.
 fn rule(mark: u32, is_ipv4: bool) -> RuleMessage {
     let mut rule = RuleMessage::default();
-    (rule.header.family, rule.header.action) = (family(is_ipv4), RuleAction::ToTable);
+    rule.header.family = family(is_ipv4);
+    rule.header.action = RuleAction::ToTable;
     rule.attributes = vec![
         RuleAttribute::Priority(RULE_MARKED),
         RuleAttribute::FwMark(mark),
@@ -133,14 +122,17 @@ fn rule(mark: u32, is_ipv4: bool) -> RuleMessage {
 /// Returns a message that matches the default route of a table, whatever its type and gateway.
 fn any_route(table: u32, is_ipv4: bool) -> RouteMessage {
     let mut route = RouteMessage::default();
-    (route.header.address_family, route.header.scope) = (family(is_ipv4), RouteScope::NoWhere);
+    route.header.address_family = family(is_ipv4);
+    route.header.scope = RouteScope::NoWhere;
     route.attributes.push(RouteAttribute::Table(table));
     route
 }
 
+/// Builds the default route of a table. `bridge` is the ifindex of the bridge.
 pub(crate) fn route(table: u32, is_ipv4: bool, owner: VipOwner, bridge: u32) -> RouteMessage {
     let mut route = any_route(table, is_ipv4);
-    (route.header.scope, route.header.protocol) = (RouteScope::Universe, RouteProtocol::Kernel);
+    route.header.scope = RouteScope::Universe;
+    route.header.protocol = RouteProtocol::Kernel;
     route.header.kind = match owner {
         VipOwner::Here => RouteType::Throw,
         VipOwner::None => RouteType::BlackHole,

@@ -79,21 +79,24 @@ impl VipSockets {
 
     /// Returns the address claims that have arrived, each with the ifindex of its NIC.
     pub fn read(&self) -> Vec<(u32, AddressClaim)> {
-        let (mut claims, mut buffer) = (Vec::new(), [0; LENGTH as usize]);
+        let mut claims = Vec::new();
+        let mut buffer = [0; LENGTH as usize];
         for ((nic, _), socket) in &self.sockets {
             for _ in 0..BATCH {
                 let Ok(length) = recv(socket.as_raw_fd(), &mut buffer, MsgFlags::MSG_DONTWAIT)
                 else {
                     break;
                 };
-                let claim = buffer.get(..length).and_then(AddressClaim::read);
-                let is_wanted = |claim: &AddressClaim| {
-                    self.listeners.contains(&Listener {
-                        nic: *nic,
-                        address: claim.address,
-                    })
+                let Some(claim) = buffer.get(..length).and_then(AddressClaim::read) else {
+                    continue;
                 };
-                claims.extend(claim.filter(is_wanted).map(|claim| (*nic, claim)));
+                let listener = Listener {
+                    nic: *nic,
+                    address: claim.address,
+                };
+                if self.listeners.contains(&listener) {
+                    claims.push((*nic, claim));
+                }
             }
         }
         claims
@@ -122,6 +125,8 @@ fn open((nic, kind): (u32, u16)) -> io::Result<AsyncFd<OwnedFd>> {
         None,
     )?;
     if kind == IPV6 {
+        // Without a filter, all IPv6 traffic would wake the router. Byte 20 of the frame is the
+        // next header, and byte 54 is the ICMPv6 type.
         let neighbour_discovery = [
             step(BYTE_AT, 0, 0, 20),
             step(EQUAL, 0, 4, ICMPV6.into()),

@@ -5,13 +5,13 @@
 //! LAN to every container of the cluster.
 //!
 //! ```text
-//! chain inbound {                                   (the rules for IPv6 are left out)
+//! chain inbound {                              # the rules for IPv6 are left out
 //!   ip saddr <range> counter drop
 //!   ct original ip saddr <range> ct reply ip saddr <range> counter drop
 //!   ct direction reply accept
-//!   ct status dnat accept                           VIPs, host ports and Kubernetes services
+//!   ct status dnat accept                      # VIPs, host ports and Kubernetes services
 //!   ct state related accept
-//!   meta mark <egress> accept                       from another bridge to the owner of an egress VIP
+//!   meta mark <egress> accept                  # from another bridge to the owner of an egress VIP
 //!   ip saddr <routed subnet> accept
 //!   counter drop
 //! }

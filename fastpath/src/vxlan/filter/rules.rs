@@ -3,9 +3,9 @@
 //!
 //! ```text
 //! table inet weft-<bridge> {
-//!   set mesh_tcp  { type inet_service }     TCP 6783
-//!   set mesh_udp  { type inet_service }     UDP 6783, 6784
-//!   set sources4  { type ipv4_addr }        peers that offer fastpath
+//!   set mesh_tcp  { type inet_service }                    # TCP 6783
+//!   set mesh_udp  { type inet_service }                    # UDP 6783, 6784
+//!   set sources4  { type ipv4_addr }                       # peers that offer fastpath
 //!   set sources6  { type ipv6_addr }
 //!
 //!   chain prerouting {
@@ -13,10 +13,12 @@
 //!     ip daddr 127.0.0.0/8 iifgroup <ours> counter drop
 //!     ip saddr 127.0.0.0/8 iifgroup <ours> counter drop
 //!   }
-//!   chain input {                           packets to this host
+//!   chain input {                                          # packets to this host
 //!     type filter hook input priority -300; policy accept;
-//!     th sport 512-1023 iifgroup != <ours> ip daddr <destination> ip ttl >= 32 ip saddr @sources4 accept
-//!     th sport 512-1023 iifgroup != <ours> ip6 daddr <destination> ip6 hoplimit >= 32 ip6 saddr @sources6 accept
+//!     th sport 512-1023 iifgroup != <ours> ip daddr <destination>
+//!       ip ttl >= 32 ip saddr @sources4 accept
+//!     th sport 512-1023 iifgroup != <ours> ip6 daddr <destination>
+//!       ip6 hoplimit >= 32 ip6 saddr @sources6 accept
 //!     iifgroup <ours> goto container
 //!     udp dport 6784 counter drop
 //!   }
@@ -24,20 +26,20 @@
 //!     tcp dport @mesh_tcp counter drop
 //!     udp dport @mesh_udp counter drop
 //!   }
-//!   chain forward {                         packets that this host forwards
+//!   chain forward {                                        # packets that this host forwards
 //!     type filter hook forward priority -300; policy accept;
 //!     oifgroup <ours> iifname <bridge> accept
-//!     oifname <bridge> goto inbound         see `inbound`
-//!     oifgroup <ours> accept                to the bridge of another Weft cluster
+//!     oifname <bridge> goto inbound                        # see `inbound`
+//!     oifgroup <ours> accept                               # to the bridge of another Weft cluster
 //!     udp dport 6784 udp sport 512-1023 ip saddr != @sources4 counter drop
 //!     udp dport 6784 udp sport 512-1023 ip6 saddr != @sources6 counter drop
 //!     iifgroup <ours> tcp dport @mesh_tcp counter drop
 //!     iifgroup <ours> udp dport @mesh_udp counter drop
-//!     ct label 123 jump exit                see `outbound`
-//!     @th,64,32 0x08000000 goto disguised   the flags of VXLAN
+//!     ct label 123 jump exit                               # see `outbound`
+//!     @th,64,32 0x08000000 goto disguised                  # the flags of VXLAN
 //!     ip6 nexthdr { 0, 43, 60 } goto disguised
 //!   }
-//!   chain disguised {                       packets that checksum offload or NAT could turn into VXLAN
+//!   chain disguised {  # packets that checksum offload or NAT could turn into VXLAN
 //!     iifgroup != <ours> ip saddr @sources4 accept
 //!     ip ttl >= 32 ip ttl set 31
 //!     (and the same for IPv6)

@@ -250,12 +250,14 @@ proptest! {
         for change in plan_filter(Some(&desired_state), &state) {
             match &change {
                 TableChange::Add { set, elements, .. } => {
-                    let found = BTreeSet::from_iter(state.table.as_ref().unwrap().sets[set].elements.iter());
-                    prop_assert!(found.is_disjoint(&elements.iter().collect()) && !elements.is_empty());
+                    let found = &state.table.as_ref().unwrap().sets[set].elements;
+                    prop_assert!(!elements.is_empty());
+                    prop_assert!(elements.iter().all(|element| !found.contains(&element)));
                 }
                 TableChange::Remove { set, elements, .. } => {
-                    let found = BTreeSet::from_iter(state.table.as_ref().unwrap().sets[set].elements.iter());
-                    prop_assert!(found.is_superset(&elements.iter().collect()) && !elements.is_empty());
+                    let found = &state.table.as_ref().unwrap().sets[set].elements;
+                    prop_assert!(!elements.is_empty());
+                    prop_assert!(elements.iter().all(|element| found.contains(&element)));
                 }
                 TableChange::Create { .. }
                 | TableChange::Replace { .. }

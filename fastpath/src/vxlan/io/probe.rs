@@ -2,8 +2,8 @@
 //! peer's kernel replies to them, so they work even while its router is down.
 //!
 //! ```text
-//! request   from 06:77:<us>     to 06:77:<peer>    "who has 192.0.0.8?", asked by 0.0.0.0, padded to full size
-//! reply     from 0e:<peer>      to 06:77:<us>      "192.0.0.8 is at 0e:<peer>", 42 bytes
+//! request  06:77:<us> -> 06:77:<peer>   "who has 192.0.0.8? tell 0.0.0.0", padded to full size
+//! reply    0e:<peer>  -> 06:77:<us>     "192.0.0.8 is at 0e:<peer>", 42 bytes
 //! ```
 //!
 //! Every bridge has the address 192.0.0.8, so each kernel answers this ARP request itself. The
@@ -40,6 +40,8 @@ use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockType, recv, send, socket};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
+use weft_nftables::ether_type::{ARP, IPV4};
+use weft_nftables::protocol::UDP;
 
 use crate::MacAddr;
 use crate::checksum::checksum;
@@ -61,14 +63,11 @@ const UDP_HEADERS: usize = 28;
 const SMALLEST: u16 = 34;
 /// The size of the smallest native probe in bytes, including its Ethernet header.
 const PACKET: usize = HEADER + 34;
-const IPV4: u16 = 0x0800;
 /// The first byte of an IPv4 header without options: version 4, header length 5 words.
 const VERSION: u8 = 0x45;
-const UDP: u8 = 17;
 /// The step between the UDP ports of consecutive probes. It is coprime to 65,536, so the probes
 /// cover all ports.
 const PORT_STEP: u16 = 7919;
-const ETHERTYPE: u16 = 0x0806;
 /// The start of an ARP header for Ethernet and IPv4: hardware and protocol types and lengths.
 const FORM: [u8; 6] = [0, 1, 8, 0, 6, 4];
 const REQUEST: [u8; 2] = [0, 1];
@@ -165,7 +164,10 @@ impl Prober {
     pub fn open(&mut self) {
         if self.socket.is_none() {
             match self.try_open() {
-                Ok(()) => (self.broken, self.warned) = (false, false),
+                Ok(()) => {
+                    self.broken = false;
+                    self.warned = false;
+                }
                 // Without `CAP_NET_RAW` no probes can be sent, so fastpath stays unused. Warn about
                 // this once.
                 Err(error) if error.errno() == Some(libc::EPERM) && !self.warned => {
@@ -197,7 +199,7 @@ impl Prober {
                 }
             })?;
         sys::filter(&socket, &frames_to(self.own)).map_err(failed)?;
-        sys::bind_packet(socket.as_fd(), index, ETHERTYPE).map_err(failed)?;
+        sys::bind_packet(socket.as_fd(), index, ARP).map_err(failed)?;
         self.socket = Some(sys::watch(socket).map_err(failed)?);
         Ok(())
     }
@@ -217,14 +219,16 @@ impl Prober {
         // If the bridge was deleted, close the socket now, because receiving on it may never report
         // the error.
         if error.is_gone() {
-            (self.socket, self.broken) = (None, true);
+            self.socket = None;
+            self.broken = true;
         }
     }
 
     fn not_received(&mut self, error: &io::Error) {
         let error = Error::kernel("probe reply", "receive", error);
         tracing::debug!(%error, "the probe socket failed; reopening it");
-        (self.socket, self.broken) = (None, true);
+        self.socket = None;
+        self.broken = true;
     }
 
     /// Builds the next native probe.
@@ -279,9 +283,10 @@ fn read_event(socket: &OwnedFd) -> io::Result<ProbeEvent> {
 /// Builds a VXLAN probe: an ARP request for [`PROBE_ADDRESS`], padded to `size` bytes plus the
 /// Ethernet header.
 fn request(own: MacAddr, to: MacAddr, size: u16) -> Vec<u8> {
-    let (own, unspecified) = (own.octets(), [0; 4]);
+    let own = own.octets();
+    let unspecified = Ipv4Addr::UNSPECIFIED.octets();
     let target = PROBE_ADDRESS.octets();
-    let ethernet = [&to.octets()[..], &own, &ETHERTYPE.to_be_bytes()].concat();
+    let ethernet = [&to.octets()[..], &own, &ARP.to_be_bytes()].concat();
     let arp = [&FORM[..], &REQUEST, &own, &unspecified, &[0; 6], &target].concat();
     let mut frame = [ethernet, arp].concat();
     frame.resize(FRAME.max(HEADER + usize::from(size)), 0);
@@ -302,6 +307,7 @@ fn packet(
     let mut ip = [
         &[VERSION, 0][..],
         &size.to_be_bytes(),
+        // No ID, the DF bit, a TTL of 64, and room for the checksum.
         &[0, 0, 0x40, 0, 64, UDP, 0, 0],
     ]
     .concat();
@@ -321,6 +327,7 @@ fn packet(
 fn event(frame: &[u8]) -> Option<ProbeEvent> {
     let (ethernet, arp) = frame.split_at_checked(HEADER)?;
     let sender = MacAddr::from_slice(ethernet.get(6..12)?)?;
+    // A reflected native probe is an IPv4 packet, to which `native` has given the EtherType of ARP.
     if arp.first() == Some(&VERSION) {
         let device = arp
             .get(UDP_HEADERS..PACKET - HEADER)
@@ -332,7 +339,9 @@ fn event(frame: &[u8]) -> Option<ProbeEvent> {
     if arp.get(..6)? != FORM {
         return None;
     }
-    let (kind, from, target) = (arp.get(6..8)?, arp.get(14..18)?, arp.get(24..28)?);
+    let kind = arp.get(6..8)?;
+    let from = arp.get(14..18)?;
+    let target = arp.get(24..28)?;
     if kind == REPLY && from == PROBE_ADDRESS.octets() {
         return sender.vxlan_beside_bridge().map(ProbeEvent::Reply);
     }
