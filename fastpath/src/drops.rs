@@ -19,7 +19,7 @@
 //! because a full set ends that rule, and the packet must still be dropped. Packets that pass pay
 //! nothing.
 //!
-//! A `drop` without a counter is for surplus packets that no receiver misses.
+//! A `drop` without a counter discards packets whose loss harms no receiver, and is not reported.
 
 pub(crate) mod io;
 

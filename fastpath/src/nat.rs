@@ -34,8 +34,8 @@ pub struct Nat {
 /// The ports of the router, which are protected from all DNAT on this host.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Reserved {
-    /// The mesh ports. They are also exempt from DNAT when this host connects to them on another
-    /// host.
+    /// The ports on which routers talk to each other. They are also exempt from DNAT when this host
+    /// connects to them on another host.
     pub mesh: Vec<HostPort>,
     /// The ports that only this host and its containers use: DNS and metrics.
     pub local: Vec<HostPort>,
@@ -65,7 +65,8 @@ impl Nat {
             .any(|one| one.address.is_none_or(|address| !address.is_loopback()))
     }
 
-    /// Whether a container publishes a port at a loopback address of the host.
+    /// Whether a container publishes a port at a loopback address of the host. Only IPv4 counts,
+    /// because Linux cannot forward `::1` to a container.
     pub fn uses_loopback(&self) -> bool {
         self.translations()
             .any(|one| one.to.is_ipv4() && one.address.is_none_or(|address| address.is_loopback()))

@@ -88,7 +88,7 @@ pub struct NativeRouting {
     pub interface: String,
     /// The range of the containers' addresses, the same on every host.
     pub range: Ipv4Net,
-    /// The MAC address of our VXLAN devices.
+    /// The MAC address of our VXLAN devices. The probe socket receives only frames to this address.
     pub device: MacAddr,
     /// The MAC addresses of the peers' NICs. Natively routed packets are accepted only from these.
     pub neighbours: BTreeSet<MacAddr>,
@@ -112,7 +112,7 @@ pub(crate) struct Redirects {
     /// The ifindex of the NIC.
     pub(crate) nic: u32,
     pub(crate) nic_mac: MacAddr,
-    /// The ifindex of the capture end of the sleeve pair.
+    /// The ifindex of `weft-io`. A frame sent on it enters the bridge through the sleeve port.
     pub(crate) capture: u32,
 }
 

@@ -28,7 +28,8 @@ use crate::uplink::Underlay;
 /// down.
 pub const PROBE_ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);
 
-/// The TTL of the outer IP header.
+/// The TTL of the outer IP header. Peers drop VXLAN that arrives with less than 32 (see "Checksum
+/// offload" in `filter/rules.rs`).
 const TTL: u8 = 64;
 
 /// The UDP source port range of our VXLAN devices. Older kernels exclude the upper bound. Using a

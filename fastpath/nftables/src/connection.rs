@@ -1,7 +1,8 @@
 //! Reconciles one nftables table: read it, apply the plan, verify.
 //!
 //! The table is cached. Checking it costs one small request, and it is dumped again only after
-//! another process has changed it (see `io::revisions`).
+//! another process has changed it (see `io::revisions`). A table's *revision* is our own counter
+//! of such changes. Unlike the kernel's ruleset generation, it ignores this session's writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -20,7 +21,8 @@ use crate::uapi::{
 };
 use crate::wire::Attributes;
 
-/// Maximum number of read-and-apply rounds before [`Connection::converge`] gives up.
+/// Maximum number of read-and-apply rounds before [`Connection::converge`] gives up. Success takes
+/// a last round that finds nothing to change, so this allows for two failed or reverted writes.
 const ROUNDS: usize = 4;
 /// `NFT_TABLE_F_OWNER` (Linux 5.12): only one socket can change the table, which is deleted when
 /// that socket closes.
@@ -204,8 +206,8 @@ impl Connection {
         if wanted == PROTECTED && self.protection == FLAG_PERSIST {
             batch.add_table(Some(PROTECTED));
         } else {
-            // The kernel only lets a socket adopt a table without an owner. Any other change needs
-            // a new table.
+            // The only change that the kernel allows in place is the one above: adopting a
+            // persistent table whose owner has exited.
             let replace = TableChange::Replace {
                 what: self.table_id.what,
                 table: table.clone(),
@@ -251,8 +253,8 @@ impl Connection {
         Ok(matches!(&self.seen, Some((then, _)) if *then == now))
     }
 
-    /// Discards the cached table. The kernel may remove a chain with its interface, which is no
-    /// transaction.
+    /// Discards the cached table. Call it when an interface may have been deleted: the kernel may
+    /// remove its `netdev` chains without a transaction, so the revision would not change.
     pub fn forget(&mut self) {
         self.seen = None;
     }
@@ -264,8 +266,8 @@ impl Connection {
         self.seen = None;
         let (revision, state, protection) = self.dump()?;
 
-        // `nft` owns the tables of a saved ruleset until it exits. The kernel then deletes or
-        // releases them, without a notification.
+        // The owner may be an `nft -f` that is restoring a saved ruleset, flags included. When
+        // it exits, the kernel deletes or releases the table without a notification.
         if protection & FLAG_OWNER != 0 {
             let failed = |error| Error::new(&self.table_id, "", "take over", &error);
             let is_ours = self
@@ -335,6 +337,7 @@ impl Connection {
             .iter()
             .map(|(_, changes)| transactions(changes))
             .collect();
+        // Add unused objects, switch traffic, remove unused objects: see `transactions`.
         for step in 0..3 {
             if steps.iter().all(|steps| steps[step].is_empty()) {
                 continue;

@@ -18,7 +18,7 @@ const WIDTH: u8 = 128;
 /// containers take about 1,000 of them.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Elements {
-    /// The bitmaps by their first address. None is zero.
+    /// The bitmaps by their first address. Empty ones are removed, so equal sets compare equal.
     addresses: Arc<BTreeMap<IpAddr, u128>>,
     others: BTreeSet<Element>,
 }
@@ -69,6 +69,7 @@ impl Elements {
             .addresses
             .iter()
             .flat_map(|(first, bitmap)| expand(*first, *bitmap));
+        // `Address` is the first variant of `Element`, so it sorts before all others.
         addresses.chain(self.others.iter().cloned())
     }
 

@@ -200,6 +200,7 @@ impl<'a> Batch<'a> {
     }
 
     fn set(&mut self, id: u32, name: &str, set: &Set) {
+        // Only `Key::Other` has no layout, and no desired table contains it.
         let Some(key) = layout(set.key) else {
             return;
         };
@@ -222,6 +223,7 @@ impl<'a> Batch<'a> {
                 }
             }
             message.number(NFTA_SET_ID, id);
+            // `GROWING` is the kernel's default. Stating it would allocate all buckets up front.
             if set.size != 0 && set.size != Set::GROWING {
                 message.nest(NFTA_SET_DESC, |inside| {
                     inside.number(NFTA_SET_DESC_SIZE, set.size)

@@ -10,7 +10,8 @@ use crate::table::{Element, Key};
 use crate::uapi::*;
 use crate::wire::until_zero;
 
-/// The keys that their [`Layout`] identifies. That of a DNAT map also depends on the map's values.
+/// The keys that `decode` recognises by datatype and length, so no two may share both. DNAT maps
+/// are left to `NatMap::decode`, which also needs the type of their values.
 pub(crate) const KNOWN: [Key; 22] = [
     Key::Ipv4,
     Key::Ipv6,
@@ -95,6 +96,7 @@ pub(crate) fn layout(key: Key) -> Option<Layout> {
         Key::Protocol => Layout::PROTOCOL,
         Key::Mark => Layout::MARK,
         Key::Mac => Layout::MAC,
+        // `nft` cannot name these fields in an egress hook, where this key is looked up.
         Key::Ipv4Mac => Layout::integer(4).and(Layout::integer(6)),
         Key::Ipv4Pair => Layout::IPV4.and(Layout::IPV4),
         Key::Ipv6Pair => Layout::IPV6.and(Layout::IPV6),

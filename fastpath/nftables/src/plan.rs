@@ -50,7 +50,8 @@ fn unexpected<T>(desired: &BTreeMap<String, T>, actual: &BTreeMap<String, T>) ->
         .collect()
 }
 
-/// Whether a set is part of a rule, or may have elements that keep a chain from being deleted.
+/// Whether `TableChange::Shrink` could fail to remove a set. An anonymous set belongs to its rule,
+/// and a verdict map may still refer to chains, which `Shrink` deletes before the sets.
 fn is_entangled(set: &Set) -> bool {
     let may_jump = |element: Element| matches!(element, Element::Chain(..) | Element::Other(_));
     set.flags & NFT_SET_ANONYMOUS != 0

@@ -26,7 +26,8 @@ pub use legacy::LegacyTable;
 pub use packet::{Interface, Packet, Transport};
 pub use ruleset::Ruleset;
 
-/// The maximum depth of nested jumps. nftables itself allows 16.
+/// The maximum depth of nested jumps. nftables itself allows 16. A deeper chain counts as
+/// accepting, because only certain drops are reported.
 const DEPTH_LIMIT: usize = 64;
 
 /// A chain that is attached to a netfilter hook.

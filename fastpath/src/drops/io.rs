@@ -11,6 +11,7 @@ use super::{CHAINS, Dropped, SETS, Subject, mark_of, reason_of};
 pub(crate) struct Reading {
     /// The rules that have dropped a packet, by chain and comment.
     rules: BTreeMap<(String, String), Count>,
+    /// The counters by container: each key is a port or an address, with the hash of a comment.
     elements: BTreeMap<Element, Count>,
 }
 
@@ -52,7 +53,8 @@ impl Reading {
         if table.is_absent() {
             return Ok(next);
         }
-        // The sets come first, so that the rule of each element has counted its packet too.
+        // Read the sets before the rules. A rule counts a packet before the set does, so `advance`
+        // then finds each element's comment among the rules with a nonzero count.
         for (set, key) in SETS {
             next.elements.extend(table.element_counts(set, key)?);
         }

@@ -25,6 +25,8 @@
 //! }
 //! ```
 //!
+//! `<ours>` is the link group of Weft's interfaces, and label 126 is `pipeline::HAIRPIN`.
+//!
 //! **Reserved ports** are translated to themselves. The kernel translates a connection only once,
 //! so the rules of `portmap`, Docker or kube-proxy never see it.
 //!

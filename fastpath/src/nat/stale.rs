@@ -22,6 +22,7 @@ pub(crate) struct Stale {
     ended: BTreeSet<IpAddr>,
     /// The protocol, port and address of each port that may have been newly published.
     opened: BTreeSet<(u8, u16, Option<IpAddr>)>,
+    /// The router's ports, if they may have been unprotected (the third kind); otherwise empty.
     reserved: Reserved,
 }
 

@@ -64,9 +64,9 @@ impl NativePath {
         Ok(nic)
     }
 
-    /// Writes the difference between two states, which need to have only the peers that have
-    /// changed since the rules were last written. Returns the NIC, or `None` if it takes
-    /// [`Self::converge`] to reach the desired state.
+    /// Writes the difference between two states, which may omit the peers that have not changed
+    /// since the last write. Returns the NIC, or `None` if the caller must fall back to
+    /// [`Self::converge`]. Any error also gives `None`, and `converge` reports it if it persists.
     pub async fn update(&mut self, before: &NativeRouting, after: &NativeRouting) -> Option<Nic> {
         let written = self.written.take()?;
         let (index, nic) = self.nic(&after.interface).await.ok()?;
@@ -76,7 +76,7 @@ impl NativePath {
         if !self.rules.is_unchanged().ok()? {
             return None;
         }
-        // A peer that has not changed may have the same NIC as one that is gone.
+        // Removing a neighbour needs the full state: an omitted peer may have the same MAC address.
         if !before.neighbours.is_subset(&after.neighbours) {
             return None;
         }
@@ -85,7 +85,8 @@ impl NativePath {
         Some(nic)
     }
 
-    /// Notes that an uplink has changed, with which the kernel may have removed rules.
+    /// Notes that a VXLAN device or the sleeve port has changed. The kernel may delete a chain
+    /// together with its device, which the cached table would not show.
     pub fn uplinks_changed(&mut self) {
         self.rules.forget();
     }

@@ -1,5 +1,5 @@
 //! The source filter, which restricts who may send VXLAN to this host and keeps containers away
-//! from the mesh ports.
+//! from the mesh ports, on which routers exchange gossip, sleeve and VXLAN traffic.
 //!
 //! VXLAN has no authentication: the kernel decapsulates any UDP packet on its port. So the filter
 //! accepts VXLAN only from the addresses of peers that offer fastpath, and only from privileged
@@ -11,8 +11,8 @@
 //!   container;
 //! - container traffic from or to the host's loopback addresses;
 //! - packets that other machines route to containers through this host (see `filter/inbound.rs`);
-//! - packets that use this host as another's exit, or that reach it while it is not exposed (see
-//!   `filter/outbound.rs`).
+//! - packets from other hosts that would leave the overlay here without permission, and connections
+//!   to this host while it is not exposed (see `filter/outbound.rs`).
 //!
 //! The filter is one nftables table, shown in `filter/rules.rs`. A packet that it drops is dropped
 //! even if iptables, Docker or kube-proxy would accept it. A packet that it accepts must still pass

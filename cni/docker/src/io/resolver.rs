@@ -1,5 +1,8 @@
 //! Redirects the DNS queries of restricted containers from Docker's resolver to the router's.
 //!
+//! A container is restricted if a network policy limits its egress. The router's resolver
+//! (169.254.32.53) forwards a query only if that policy allows it.
+//!
 //! For a container without `--dns`, Docker forwards queries from the host's network namespace,
 //! where no rule can tell them from the host's own. So the rules are in the container's namespace:
 //!
@@ -41,14 +44,15 @@ const SNAT: i32 = 99;
 /// Docker's resolver in a container that has no DNS server of its own.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Resolver {
-    /// The id of the container's attachment, and its `netns`, which is new at each start.
+    /// The id of the container's attachment in the router.
     pub(crate) id: String,
+    /// The attachment's `netns`. It is new at each start, so a restarted container gets new rules.
     pub(crate) endpoint: String,
     /// The container's Weft address.
     pub(crate) address: Ipv4Addr,
     /// The paths under which its network namespace may be found.
     pub(crate) namespaces: [PathBuf; 2],
-    /// Whether it may have no external access.
+    /// Whether it is denied all external access, and so is redirected even without a policy.
     pub(crate) is_internal: bool,
 }
 
@@ -62,8 +66,8 @@ struct Sandbox {
 /// What has been written into the containers, by their endpoints.
 #[derive(Default)]
 pub(crate) struct Redirects {
-    /// Whether each container is redirected. One that is missing may have been, by an earlier run
-    /// of the plugin.
+    /// Whether each container is redirected. A container that is not listed may still have rules
+    /// from an earlier run of the plugin, so `set` enters it even if it needs none.
     written: BTreeMap<String, (Sandbox, bool)>,
     /// The containers whose failure has been logged.
     failed: BTreeSet<String>,

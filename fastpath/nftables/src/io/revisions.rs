@@ -34,6 +34,7 @@ impl SharedRevisions {
 /// The revisions of the tables of one session. A revision rises when another process may have
 /// changed the table.
 pub(crate) struct Revisions {
+    /// `None` if subscribing failed. Any foreign transaction then counts as changing every table.
     notifications: Option<Socket>,
     /// The ruleset generation that the revisions account for.
     generation: Option<u32>,
@@ -73,8 +74,8 @@ impl Revisions {
         // If this update fails, the next one finds no generation, and takes every table for
         // changed.
         let before = self.generation.take();
-        // In this order, the generation includes every transaction whose notifications are
-        // consumed.
+        // Read the notifications first. Otherwise we could consume those of a transaction that is
+        // newer than the generation, and the next update would miss its tables.
         let notified = self.read_notifications().unwrap_or_default();
         self.generation = Some(generation(socket)?);
         if self.generation == before.map(|before| before.wrapping_add(own)) {

@@ -30,7 +30,8 @@ const DATAGRAM: usize = 1 << 16;
 const SEND_BUFFER: usize = 64 << 20;
 /// The room for unread notifications, in bytes.
 const NOTIFICATION_BUFFER: usize = 2 << 20;
-/// The most datagrams of notifications that are read at once, which is more than that room holds.
+/// The most datagrams that one `drain` reads. `NOTIFICATION_BUFFER` holds fewer, so the limit is
+/// reached only while another process keeps writing.
 const NOTIFICATION_LIMIT: usize = 16_384;
 /// How often, and at what interval, a table that another process owns is checked.
 const OWNER_CHECKS: usize = 100;

@@ -69,6 +69,7 @@ impl Machine<'_> {
             "limit" => return Some(number(data, NFTA_LIMIT_FLAGS)? & NFT_LIMIT_F_INV == 0),
             "counter" | "log" => {}
             "reject" => self.effect.action = Some(Action::Drop),
+            // These may still deliver the packet, and only certain drops are reported.
             "queue" | "synproxy" => self.effect.action = Some(Action::Accept),
             "target" => extensions::target(&text(data, NFTA_TARGET_NAME)?, &mut self.effect),
             "immediate" => self.take(
@@ -94,6 +95,7 @@ impl Machine<'_> {
         self.registers.get(position(register)..).unwrap_or_default()
     }
 
+    /// Writes a value, zero-padded to a multiple of 4 bytes. `None` makes 16 bytes unknown.
     fn store(&mut self, register: u32, bytes: Option<Bytes>) {
         let mut bytes = bytes.unwrap_or_else(|| vec![None; REGISTER]);
         bytes.resize(bytes.len().next_multiple_of(4), Some(0));

@@ -40,6 +40,7 @@ pub(super) fn matches(name: &str, revision: u32, info: &[u8], packet: &Packet) -
         }
         ("multiport", 1) => multiport(info, packet),
         ("addrtype", 1) => address_types(info, packet),
+        // A mark is known to be 0 until a rule may have set one. Its value is not tracked.
         ("mark" | "connmark", 1) if !packet.marked => {
             let mark = u32_at(info, 0)?;
             let inverted = *info.get(8)? != 0;
@@ -52,6 +53,7 @@ pub(super) fn matches(name: &str, revision: u32, info: &[u8], packet: &Packet) -
         }
         ("physdev", 0) => {
             let [inverted, asked] = *info.get(64..)?.first_chunk()?;
+            // In the IP hooks, a bridged packet has the bridge as both of its interfaces.
             let is_bridged = packet.input == packet.output;
             (asked == XT_PHYSDEV_OP_BRIDGED).then_some(is_bridged != (inverted != 0))
         }

@@ -50,8 +50,9 @@ pub struct Inbound {
     /// The networks of the containers.
     pub(super) ranges: Vec<IpNet>,
     /// Whether the host has an address in one of these networks, so that containers can route
-    /// through it.
+    /// through it. This is unrelated to the gateways between sites.
     pub(super) is_gateway: bool,
+    /// The approved subnet routes: external networks whose machines may connect to containers.
     pub(crate) routed: BTreeSet<IpNet>,
     /// Whether containers send to other hosts' subnets from their ports on other bridges (see
     /// `subnets`).

@@ -18,9 +18,13 @@
 //! }
 //! ```
 //!
-//! A member can forge any address, so only the bridge port shows that a packet is from another
-//! host. The IP stack does not see that port, so `host_rules::ports` marks the frame. Other
-//! programs overwrite marks, so the mark becomes a conntrack label at once.
+//! A host is *exposed* if it has been opened to the containers' network (`weft expose`), and
+//! *hidden* otherwise. A hidden host may still have an address on the bridge, to route for
+//! containers (`Inbound::is_gateway`).
+//!
+//! A peer can forge any address, so only the bridge port shows that a packet is from another host.
+//! The IP stack does not see that port, so `host_rules::ports` marks the frame. Other programs
+//! overwrite marks, so the mark becomes a conntrack label at once (123, `FROM_OVERLAY`).
 //!
 //! As in `inbound`, a host without an address in the containers' network does not use conntrack.
 
@@ -56,8 +60,8 @@ pub struct Hidden {
     pub name_server: Option<Ipv4Addr>,
     /// The routed subnets. At an address in one, the host is a machine like any other.
     pub subnets: Vec<IpNet>,
-    /// The IP protocols and ports that Docker publishes. Over IPv6, a process of the host serves
-    /// them.
+    /// The IP protocols and ports that Docker publishes. Over IPv6, `docker-proxy` serves them,
+    /// so their packets are for the host itself.
     pub proxied: Vec<(u8, u16)>,
     /// Whether its containers have external access, which includes the addresses of its NICs.
     pub serves_containers: bool,
@@ -160,7 +164,7 @@ fn accept_proxied() -> [Rule; 2] {
 }
 
 impl Hidden {
-    /// Whether this source filter hides its host.
+    /// Whether `table` is the source filter of a hidden host. No other has the `PROXIED` sets.
     pub(crate) fn is_in(table: &Table) -> bool {
         PROXIED.iter().any(|(_, set)| table.sets.contains_key(*set))
     }

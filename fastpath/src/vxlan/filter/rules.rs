@@ -76,9 +76,10 @@
 //! happens after all filters. So any two adjacent bytes can still change, such as a port, and no
 //! filter can tell which packet will. A forwarded packet that resembles VXLAN therefore leaves with
 //! a TTL below 32, at which no peer accepts VXLAN, while every other receiver does. The two bytes
-//! cannot repair both the TTL and a port. They could repair the flags, but a packet with both ports
-//! is dropped, or turn an IPv6 extension header into a UDP header. VXLAN devices send with a TTL of
-//! 64, so fastpath spans at most 32 routers.
+//! cannot both raise the TTL and change a port. The sender could instead use them to write VXLAN's
+//! flags, but the packet then needs VXLAN's ports already, and `forward` drops it. Or it could turn
+//! an IPv6 extension header into a UDP header, so packets with one get the low TTL too. VXLAN
+//! devices send with a TTL of 64, so fastpath spans at most 32 routers.
 //!
 //! **The first rule of `forward`.** With `br_netfilter`, bridged frames between containers traverse
 //! `forward` too. A container may use port 6783 like any other port. The chain `inbound` is part of
@@ -129,8 +130,8 @@ pub(super) fn table(filter: &Filter) -> Table {
     table.add_chain(CONTAINER, container(filter));
     table.add_chain(inbound::CHAIN, filter.inbound.chain());
     table.chains.extend(filter.outbound.chains(&filter.inbound));
-    // In a user namespace, a kernel may refuse the whole table for this chain, even if no rule
-    // leads to it.
+    // This chain writes to packets, which recent kernels forbid in a user namespace. They refuse
+    // the whole table even if no rule jumps to the chain, so it is added only with VXLAN.
     if filter.vxlan_port.is_some() {
         table.add_chain(DISGUISED, disguised());
     }
@@ -151,8 +152,8 @@ pub(super) fn table(filter: &Filter) -> Table {
 
 fn prerouting() -> Chain {
     let rules = [IP_DADDR, IP_SADDR].map(|address| {
-        // The first match is the cheapest way to end the rule. It is repeated where `nft` can name
-        // its field.
+        // The first comparison with 127 ends the rule cheaply for most packets. It is repeated
+        // after `nfproto`, because only there can `nft` print it as an IP address.
         Rule::new(DropReason::LoopbackAddress)
             .starts_with(address, [127])
             .nfproto(IpVersion::V4)

@@ -107,7 +107,8 @@ pub struct Prober {
     own: MacAddr,
     /// The UDP port of the last native probe.
     port: u16,
-    /// Whether the socket has failed and must be reopened.
+    /// Whether an open socket has failed. Only then does `recv` reopen it; the first `open` is left
+    /// to the caller.
     broken: bool,
     /// Whether the warning about the missing `CAP_NET_RAW` capability has been logged.
     warned: bool,
@@ -189,6 +190,7 @@ impl Prober {
         (_, self.own) = interface(&self.bridge.vxlan(Underlay::V4))?;
         let failed = |error: io::Error| Error::kernel("probe socket", "open", &error);
         let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
+        // Without a protocol, the socket receives nothing until it is filtered and bound.
         let socket =
             socket(AddressFamily::Packet, SockType::Raw, flags, None).map_err(|errno| {
                 let error = failed(errno.into());
