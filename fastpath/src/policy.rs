@@ -6,6 +6,9 @@
 //! table drops frames that the `inet` table cannot evaluate (see `frames`). A third table closes
 //! the port of every container that has no permit (see `permits` and `gateway`).
 //!
+//! A container is *isolated* if a network policy selects it. It gets its *permit* once its
+//! policies, if any, are in place.
+//!
 //! ```text
 //! # from the address of each isolated container to its egress chain
 //! map egress-4-to    { type ipv4_addr : verdict }
@@ -123,6 +126,8 @@ pub struct Member {
 pub struct Enforcement {
     /// The `inet` table for packets, and the `bridge` table for frames.
     tables: Option<[Table; 2]>,
+    /// The endpoints that each selector's address set stands for, so that `move_address` can update
+    /// the sets without compiling the policies again.
     members: Arc<conditions::SetMembers>,
     /// The host veths of the isolated containers.
     isolated: BTreeSet<String>,

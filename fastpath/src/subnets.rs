@@ -1,6 +1,9 @@
 //! Subnet routes: all that this host sends or forwards to a routed subnet goes through an
 //! announcer.
 //!
+//! An *announcer* is a host that offers to forward between the overlay and an external subnet. The
+//! devices in that subnet are called *machines*.
+//!
 //! ```text
 //!  `SubnetRoutes` ──┬──► the target of each prefix ──┬──► `io::guard`   routes, for every sender
 //!  `HostRouting` ───┘                                └──► `rules`       nftables marks
@@ -27,8 +30,9 @@ use crate::nat::{HostPort, Protocol};
 use crate::pipeline::{ANNOUNCER_LABELS, route_marks_of};
 use routing::HostRouting;
 
-/// The numbers in the marks for this host's own subnets, and for those without an announcer. The
-/// numbers of announcers are lower. None has the bits of kube-proxy.
+/// The low bits of a packet mark number its next hop: `HERE` for this host's own subnets, `NOWHERE`
+/// for those without an announcer, and lower numbers for announcers. All stay below 0x4000 and
+/// 0x8000, the mark bits of kube-proxy.
 const HERE: u16 = 0x3fff;
 const NOWHERE: u16 = 0x3ffe;
 
@@ -97,8 +101,8 @@ pub struct OwnSubnet {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Target {
     hop: NextHop,
-    /// Whether it is on a link of this host. Only the senders for which the host does not forward
-    /// there take `hop`.
+    /// Whether the host reaches the prefix without the overlay. `hop` then applies only to packets
+    /// from interfaces for which the host does not otherwise forward (`@limited` in `rules`).
     is_on_link: bool,
 }
 

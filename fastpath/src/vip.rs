@@ -26,7 +26,8 @@ pub(crate) mod io;
 /// The desired VIP state of this host. The default has no VIPs.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct DesiredVips {
-    /// Whether the router needs the list of NICs.
+    /// Whether the router needs the list of NICs. It must be set whenever there is a VIP, because
+    /// `VipKeeper::converge` may otherwise skip its work.
     pub is_watched: bool,
     /// The VIPs that this host owns.
     pub owned: BTreeMap<IpAddr, OwnedVip>,
@@ -180,6 +181,8 @@ impl DesiredVips {
     /// Whether the conntrack entry `flow` must be deleted because the desired state changed from
     /// `before` to `self`.
     pub(crate) fn invalidates(&self, before: &Self, flow: &Flow) -> bool {
+        // `destination` is the address that the client asked for, and `server` is that after DNAT.
+        // Egress applies only to connections without DNAT.
         let client = flow.client.ip();
         if flow.server == flow.destination
             && self.egress_of(client, flow) != before.egress_of(client, flow)

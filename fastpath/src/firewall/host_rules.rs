@@ -160,6 +160,7 @@ impl HostRules {
         bridge: &BridgeName,
         found: Option<&Table>,
     ) -> Vec<TableChange> {
+        // The default `HostRules` ask for no rules at all, so they remove even a kept table.
         let stays = found.is_some() && *self != Self::default();
         let wanted = (stays || self.has_port_rules()).then(|| ports::table(bridge, self));
         let summary = format!("{} ports with a spoof check", self.spoof_checks.len());

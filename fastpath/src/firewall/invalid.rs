@@ -5,6 +5,9 @@
 //! host's own TCP, whose reset ends the connection. One from a container leaves the host with the
 //! container's address.
 //!
+//! Below, `<egress>` is the packet mark of any egress VIP (see `vip::egress`), and `<ours>` is the
+//! link group of Weft's interfaces.
+//!
 //! ```text
 //! table inet weftinvalid-<bridge> {                              (the rules for IPv6 are left out)
 //!   chain postrouting {

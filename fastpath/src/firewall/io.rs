@@ -42,6 +42,7 @@ pub struct Firewall {
     bridge: BridgeName,
     pub(crate) session: Session,
     connections: Vec<(Component, Connection)>,
+    /// The kernel's version. If it is unknown, `protect` takes ownership of no table.
     release: Option<Release>,
     saved: SavedRuleset,
     all_tables: TableList,
@@ -290,7 +291,8 @@ impl Firewall {
         }
     }
 
-    /// Tells the conntrack cleaner about the changes to a table.
+    /// Tells the conntrack cleaner about the changes to a table. `was_untracked` says that the
+    /// conntrack table was empty before them, which is taken to mean that conntrack was off.
     fn table_changed(
         &mut self,
         table: &OwnTable<'_>,
@@ -343,7 +345,8 @@ impl Firewall {
         requests
     }
 
-    /// Reads a set of the table of permits. A kernel without nftables has no such set.
+    /// Reads a set of the table that opens container ports (see `policy::permits`). A failed read
+    /// counts as an empty set, because a kernel without nftables has no such table.
     fn elements_of_permits(&self, (set, key): (&str, Key)) -> BTreeSet<Element> {
         let Ok(at) = self.position(&permits::table_id(&self.bridge)) else {
             return BTreeSet::new();

@@ -3,6 +3,10 @@
 //! Containers with the same policies share their chains. Each distinct set of policies on this host
 //! needs one chain per direction and [`PacketKind`]:
 //!
+//! Policies are evaluated by *tier*: admin policies first, then the `NetworkPolicy` objects, or the
+//! baseline if none of those selects the container. A chain's *base name* is its name without the
+//! suffix for the kind of packet, such as `-4-to`.
+//!
 //! ```text
 //! chain ingress-<hash>-4-to {                                 for packets to the server
 //!   ip saddr . ip daddr @itself-4 return                      a container always reaches itself

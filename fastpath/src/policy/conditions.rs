@@ -1,5 +1,8 @@
 //! Encodes the peers and ports of a policy rule as nftables matches.
 //!
+//! A rule's *peers* are its `from` or `to` entries, not Weft routers. A *group* is the set of
+//! endpoints that a selector matches, and a *block* is an `ipBlock`.
+//!
 //! ```text
 //! pods that match a selector    ip saddr @group-<hash>-4
 //! address blocks                ip saddr @blocks-<hash>-4

@@ -9,6 +9,8 @@
 //! from the container. An isolated container therefore receives only IP packets that are addressed
 //! to it:
 //!
+//! A container is *isolated* if a network policy selects it.
+//!
 //! ```text
 //! set ports { type ifname }                   # the host veths of containers with isolated ingress
 //! set senders { type ifname }                 # those of containers with isolated egress

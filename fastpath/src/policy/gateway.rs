@@ -5,6 +5,8 @@
 //! kernels, and so could not tell that port from one of another Docker network. This table names
 //! the bridge, and is in place before the port exists.
 //!
+//! A container gets its *permit* once its network policies are in place (see `policy::permits`).
+//!
 //! ```text
 //! table inet weftpermit-<bridge> {
 //!   set permits-4 { type ipv4_addr }                                    and the same for IPv6

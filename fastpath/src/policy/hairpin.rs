@@ -1,5 +1,7 @@
 //! Packets that an isolated container sends to its own address.
 //!
+//! A container is *isolated* if a network policy selects it.
+//!
 //! ```text
 //! chain evaluate { ip saddr . ip daddr @itself-4 jump hairpin }
 //! chain hairpin {

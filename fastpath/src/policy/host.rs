@@ -3,6 +3,9 @@
 //! A container's egress rules apply to its host as to any other machine. The host may always
 //! connect to a container's Weft addresses, as the kubelet does for its probes.
 //!
+//! A container is *isolated* if a network policy selects it. Below, `<ours>` is the link group of
+//! Weft's interfaces.
+//!
 //! ```text
 //! chain to-host {                               # the input hook, after IPVS
 //!   iifgroup != <ours> accept                   # unless a container has a port on another bridge

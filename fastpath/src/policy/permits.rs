@@ -146,7 +146,9 @@ impl Permits {
         with_counters(table)
     }
 
-    /// Returns these permits without those that the kernel lacks and that `may_add` rejects.
+    /// Returns the permits to write while the policy rules are not in effect. A desired port stays
+    /// open if the kernel already has its permit, and is newly opened only if `may_add` allows it.
+    /// A new stamp is withheld, because its policies are not in force yet.
     fn limited(&self, found: Option<&Table>, may_add: impl Fn(&str) -> bool) -> Self {
         // Without the table every port is open, so creating it opens none.
         let Some(found) = found else {

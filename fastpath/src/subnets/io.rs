@@ -1,4 +1,7 @@
 //! Reads the host's routing, and writes the policy routes to the hosts that announce subnets.
+//!
+//! There are two kinds of routing table: one per announcer, selected by packet mark, and the
+//! *guard*, which keeps unmarked packets for remote subnets off the default route (see `guard`).
 
 pub(crate) mod forwarding;
 #[expect(clippy::wildcard_enum_match_arm, reason = "newer kernels send more")]

@@ -1,5 +1,11 @@
 //! The nftables table that marks packets for their announcer, and masquerades on the announcer.
 //!
+//! An *announcer* is a host that offers to forward between the overlay and an external subnet. A
+//! *machine* is a device in such a subnet. An announcement is *admitted* if the cluster follows it,
+//! and *refused* otherwise. The *guard* is the routing table that keeps unmarked packets for remote
+//! subnets in the overlay (see `io::guard`). `<ours>` is the link group of Weft's interfaces.
+//! `pipeline` lists the marks and the conntrack labels.
+//!
 //! ```text
 //! table inet weftsubnets-<bridge> {                              (an outline, without IPv6)
 //!   chain prerouting {

@@ -1,6 +1,10 @@
 //! VIP egress: external traffic of selected containers is routed to the owner of a VIP, and SNATed
 //! to that VIP.
 //!
+//! The *owner* is the host that currently has the VIP on its NIC. Below, `@bridges` has the bridges
+//! of other programs on which our containers have ports, and `<ours>` is the link group of Weft's
+//! interfaces.
+//!
 //! ```text
 //! table inet weftegress-<bridge> {
 //!   chain prerouting {

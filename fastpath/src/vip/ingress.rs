@@ -1,5 +1,8 @@
 //! VIP ingress: connections to a port of a VIP are DNATed to the backend containers, round robin.
 //!
+//! A VIP's *owner* is the host that currently has it on its NIC. Below, label 126 (`HAIRPIN`) asks
+//! for masquerade, and `<ours>` is the link group of Weft's interfaces.
+//!
 //! ```text
 //! table inet weftpublished-<bridge> {
 //!   chain prerouting {

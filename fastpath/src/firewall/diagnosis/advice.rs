@@ -1,5 +1,8 @@
 //! Builds the commands that allow a blocked flow, in the syntax of the firewall that owns the
 //! chain.
+//!
+//! The accept rule goes into the *base* chain, the one attached to the netfilter hook, even if the
+//! drop is in a chain that it jumps to.
 
 use std::collections::BTreeSet;
 

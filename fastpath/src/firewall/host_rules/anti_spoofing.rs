@@ -113,6 +113,7 @@ const ARP_FORM: [u8; 6] = [0, 1, 8, 0, 6, 4];
 
 pub(super) const PORTS: &str = "ports";
 pub(super) const MACS: &str = "macs";
+/// The set of the MAC addresses of all checked ports, for the rules of `uplinks`.
 pub(super) const PINNED: &str = "pinned";
 const ADDRESSES4: &str = "addresses4";
 const ADDRESSES6: &str = "addresses6";

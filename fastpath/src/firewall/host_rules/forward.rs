@@ -179,9 +179,9 @@ impl Accept {
         rule.counter().accept()
     }
 
-    /// Whether a chain with these rules has a `ct` match of another program, which iptables does
-    /// not write. The host may then lack iptables, without which `nft` cannot save a match of
-    /// iptables.
+    /// Whether the chain is managed with `nft` rather than iptables. The evidence is a `ct` match
+    /// in another program's rule, which iptables never writes. Our rule must then use `ct` too: the
+    /// host may lack iptables, without which `nft` cannot save an xtables match.
     pub(crate) fn is_native(rules: &[(u64, Rule)]) -> bool {
         let foreign = rules
             .iter()

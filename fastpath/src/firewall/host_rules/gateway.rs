@@ -6,6 +6,9 @@
 //! Docker starts a container whether or not the router has found its port. Until then the port may
 //! use any address but those of the checked ports and of the bridge:
 //!
+//! That bridge, `docker_gwbridge`, gives containers published ports and external access. A
+//! container gets its *permit* once its network policies are in place (see `policy::permits`).
+//!
 //! ```text
 //! table bridge weftunknown-<bridge> {
 //!   chain prerouting { iifname "veth*" iifname != @known goto unknown }
@@ -97,7 +100,8 @@ fn table(
     needs_permits: bool,
 ) -> Table {
     let gateways = || bridge.subnets.iter().map(IpNet::addr);
-    // A container's Weft address is worth taking here only for its permit.
+    // Addresses outside this bridge's subnets, such as a container's Weft address, need protection
+    // only while permits are in use: a new port could otherwise borrow their permit.
     let is_worth = |address: &IpAddr| {
         needs_permits || bridge.subnets.iter().any(|subnet| subnet.contains(address))
     };

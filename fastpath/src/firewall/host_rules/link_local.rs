@@ -43,8 +43,8 @@ fn is_link_local(rule: RuleBuilder) -> RuleBuilder {
     )
 }
 
-/// Returns the rule that keeps our bridge from flooding LLDP. No bridge forwards it, so that counts
-/// as no loss.
+/// Returns the rule that keeps our bridge from flooding LLDP. The drops are not counted, because an
+/// ordinary bridge would not forward these frames either.
 pub(super) fn flood_rule() -> Rule {
     Rule::new("LLDP").eq(ETHER_DADDR, LLDP).drop()
 }

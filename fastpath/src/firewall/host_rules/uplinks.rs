@@ -4,6 +4,8 @@
 //! requests for a local address, and what a container with a spoof check announces when its link
 //! comes up. Its router's record says the same.
 //!
+//! The *uplinks* are the bridge ports that lead to other hosts, such as the VXLAN device.
+//!
 //! ```text
 //!   # the addresses on this host, each paired with itself
 //!   set local  { type ipv4_addr . ipv4_addr }

@@ -35,7 +35,8 @@ pub struct ConntrackCleaner {
     began_tracking: bool,
     /// The subnet routes at the last cleanup.
     settled_routes: Bypassing,
-    /// Whether their table was missing since then.
+    /// Whether the table of `subnets::rules` was created since the last cleanup. Flows that began
+    /// while it was missing lack their conntrack label or their masquerade.
     lacked_subnet_rules: bool,
 }
 

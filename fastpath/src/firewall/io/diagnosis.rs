@@ -31,8 +31,10 @@ const BEFORE_ENTRIES: usize = 40;
 /// and two snapshots differ if a firewall has changed in between.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OtherFirewalls {
+    /// The kernel's nftables generation ID, which changes with every committed transaction.
     generation: Option<u32>,
     legacy: Vec<LegacyTable>,
+    /// The sysctls `bridge-nf-call-iptables` and `bridge-nf-call-ip6tables`.
     netfilter: [bool; 2],
 }
 

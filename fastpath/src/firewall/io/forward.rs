@@ -69,6 +69,7 @@ impl ForwardChains {
             rounds: ROUNDS,
             first: format!("FORWARD chain of {backend}"),
         };
+        // A successful write is verified by the next round, which must find nothing to change.
         for _ in 0..ROUNDS {
             let found = match self.chain(backend).await {
                 // The iptables binary is missing, so Weft cannot have added rules that now need

@@ -1,4 +1,6 @@
 //! Finds the files of the host's saved ruleset that have copies of our tables.
+//!
+//! `firewall::saved` explains why such copies are harmful, and builds the warning.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

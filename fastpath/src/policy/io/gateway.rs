@@ -3,6 +3,9 @@
 //! Docker configures a container's interface before it brings it up. So the addresses that a port
 //! has when it is first seen with carrier are pinned, and whatever the container adds later does
 //! not count.
+//!
+//! A port is *foreign* if its container is not attached to Weft. A bridge with such a port is
+//! *shared*, and is then left open to addresses without a permit (see `policy::gateway`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -39,8 +42,8 @@ pub(super) struct GatewayPorts {
     pins: BTreeMap<u32, Pin>,
     /// The host's addresses on the bridge.
     subnets: Vec<IpNet>,
-    /// The ports of no container of ours at the last update, and from when each counts; `None`
-    /// before the first.
+    /// The foreign ports at the last update, each with the time from which it makes the bridge
+    /// shared. `None` before the first update, whose foreign ports count at once.
     foreign: Option<BTreeMap<u32, Instant>>,
     is_shared: bool,
 }

@@ -59,6 +59,7 @@ impl Forwarding {
         settings::write(kernel, &self.tag_path(), (tag & !self.bit()) | bit).await
     }
 
+    /// Only IPv4 has a `tag` sysctl, so it holds the bit for IPv6 too.
     fn tag_path(&self) -> String {
         format!("net/ipv4/conf/{}/tag", self.interface)
     }

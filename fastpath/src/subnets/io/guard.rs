@@ -1,5 +1,9 @@
 //! The routes that send every packet for a remote subnet into the overlay, or nowhere.
 //!
+//! They are called the *guard*, because they need no packet mark, and so keep these packets off the
+//! default route even if the nftables rules are lost. An *announcer* is a host that offers to
+//! forward between the overlay and an external subnet.
+//!
 //! ```text
 //! <subnet> via <its announcer> dev <bridge> metric 1
 //! blackhole <subnet> metric 2                               outlasts the bridge
@@ -88,6 +92,7 @@ impl Guard {
         ports: &Reserved,
         host: &HostRouting,
     ) -> Result<(), Error> {
+        // A missing bridge is no reason to stop: the blackholes and the rules need no ifindex.
         let index = sys::index(kernel.socket()?, bridge.as_str()).unwrap_or_default();
         let routes = wanted_routes(subnets, host);
         let versions: BTreeSet<_> = routes

@@ -25,6 +25,7 @@ pub(crate) struct MarkedRoute {
     pub(crate) mark: u32,
     /// The address that the route is about. It gives the IP version, and names the route in errors.
     pub(crate) address: IpAddr,
+    /// The next hop. Subnet routes use this type too, with the announcer as the owner.
     pub(crate) owner: VipOwner,
 }
 

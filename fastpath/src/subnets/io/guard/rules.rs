@@ -1,5 +1,9 @@
 //! The routing rules around the guard's table.
 //!
+//! That table sends packets for remote subnets into the overlay. The routers' own traffic, the
+//! *mesh*, must skip it, because it carries the overlay. An *announcer* is a host that offers to
+//! forward between the overlay and an external subnet.
+//!
 //! ```text
 //! 676:  from <range> goto 678                                        only on an announcer
 //! 677:  to <own subnet> fwmark <announcer> iif <bridge> goto 680     only on an announcer
@@ -67,6 +71,7 @@ pub(super) fn wanted(
         ..RoutingRule::default()
     };
     let bypass = || rule(RULE_BYPASS, Action::Goto(RULE_END));
+    // In a routing rule, `iif lo` matches the packets that this host itself sends.
     let own = |port: &HostPort| RoutingRule {
         interface: Some("lo".to_owned()),
         protocol: Some(port.protocol as u8),
