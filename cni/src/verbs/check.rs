@@ -24,7 +24,8 @@ pub(crate) fn check(call: &CniCall, conf: &NetConf, system: &mut impl System) ->
         return Err(unexpected_response());
     };
 
-    // The host comes first, because `inspect` leaves the host's namespace for good.
+    // The IPAM plugin and the host come first: `inspect` leaves the host's namespace for good.
+    run_delegate(system, conf.delegate(), Verb::Check)?;
     let on_host = system.host_interfaces()?;
     for Interface { name, sandbox, .. } in &previous.interfaces {
         if sandbox.is_empty() && !on_host.contains(name) {
@@ -47,8 +48,7 @@ pub(crate) fn check(call: &CniCall, conf: &NetConf, system: &mut impl System) ->
                 call.netns
             ))
         })?;
-    compare(ifname, &actual, &previous, index, &held)?;
-    run_delegate(system, conf.delegate(), Verb::Check)
+    compare(ifname, &actual, &previous, index, &held)
 }
 
 /// Compares the interface in the pod with the result of ADD and with the addresses that the router

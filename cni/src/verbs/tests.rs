@@ -89,6 +89,7 @@ impl System for Fake {
     }
 
     fn inspect(&mut self, (): (), _: &str) -> Result<Option<InterfaceState>, Error> {
+        self.log.push("inspect".into());
         Ok(self.actual.clone())
     }
 }
@@ -309,6 +310,15 @@ fn a_delete_without_a_router_is_stored_as_pending_and_succeeds() {
             .code,
         11
     );
+}
+
+#[test]
+fn a_check_runs_the_ipam_plugin_before_it_enters_the_pod() {
+    let mut system = system([Ok(Response::Addresses(Vec::new()))]);
+    let conf = conf(json!({"prevResult": {}, "ipam": {"type": "host-local"}}));
+    run_net(&call(Verb::Check), &conf, &mut system).unwrap_err();
+    let last_steps = ["host-local CHECK", "inspect"].map(String::from);
+    assert!(system.log.ends_with(&last_steps), "{:?}", system.log);
 }
 
 #[test]
