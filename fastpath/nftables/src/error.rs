@@ -50,8 +50,9 @@ impl Error {
             Some(libc::EOPNOTSUPP | libc::EPROTONOSUPPORT | libc::EAFNOSUPPORT) => {
                 let cause = format!(
                     "this kernel has no nf_tables for {family} ({})",
-                    option(*family)
+                    kernel_option(*family)
                 );
+                // All three become one errno, which callers test for missing kernel support.
                 (Some(libc::EOPNOTSUPP), cause)
             }
             Some(errno @ (libc::EPERM | libc::EACCES)) => (
@@ -96,7 +97,7 @@ impl From<&Error> for io::Error {
 }
 
 /// Returns the kernel config option and module that nftables needs for this address family.
-fn option(family: Family) -> &'static str {
+fn kernel_option(family: Family) -> &'static str {
     match family {
         Family::Inet => "CONFIG_NF_TABLES_INET, module nf_tables",
         Family::Ipv4 => "CONFIG_NF_TABLES_IPV4, module nf_tables",

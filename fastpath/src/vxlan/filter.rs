@@ -3,7 +3,7 @@
 //!
 //! VXLAN has no authentication: the kernel decapsulates any UDP packet on its port. So the filter
 //! accepts VXLAN only from the addresses of peers that offer fastpath, and only from privileged
-//! source ports. It also drops:
+//! source ports, which a peer's unprivileged processes cannot bind. It also drops:
 //!
 //! - container traffic to a mesh port of this or any other host, which masquerade would give a
 //!   peer's address;
@@ -49,8 +49,8 @@ const WHAT: &str = "source filter";
 pub struct Filter {
     /// The TCP mesh ports, which containers may not reach on any host.
     pub mesh_tcp: BTreeSet<u16>,
-    /// The UDP mesh ports, which containers may not reach on any host. `vxlan_port` is always
-    /// included.
+    /// The UDP mesh ports, which containers may not reach on any host. The table adds
+    /// `vxlan_port` if it is missing here.
     pub mesh_udp: BTreeSet<u16>,
     /// The UDP port of our VXLAN devices. `None` if VXLAN is disabled, which leaves the port free
     /// for other programs.

@@ -48,9 +48,9 @@ use weft_gossip::{
 /// fails.
 pub(crate) const PROLOGUE: &[u8] = b"weft sleeve 3";
 /// The delay before the first retry of a handshake. The delay doubles with each retry, up to
-/// [`LAST_RETRY`].
-const FIRST_RETRY: Duration = Duration::from_millis(100);
-const LAST_RETRY: Duration = Duration::from_secs(5);
+/// [`MAX_RETRY_DELAY`].
+const FIRST_RETRY_DELAY: Duration = Duration::from_millis(100);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The most initiations at once, so that their responses fit into the control plane's queue.
 const BURST: usize = 32;
@@ -109,6 +109,7 @@ struct Attempt {
     noise_key: [u8; 32],
     /// The paths to try in rotation; never empty.
     paths: Vec<Path>,
+    /// Counts initiations. It selects the next one's path, `mac1` secret and backoff.
     tries: usize,
     /// When the next initiation is due.
     next: Instant,
@@ -221,17 +222,17 @@ impl Handshakes {
     /// again.
     pub fn reset_backoff(&mut self, peer: PeerName, now: Instant) {
         if let Some(attempt) = self.attempts.get_mut(&peer)
-            && attempt.next > now + FIRST_RETRY
+            && attempt.next > now + FIRST_RETRY_DELAY
         {
             attempt.tries = 0;
-            attempt.next = now + FIRST_RETRY;
+            attempt.next = now + FIRST_RETRY_DELAY;
         }
     }
 
     /// Sets the minimum time to wait for a handshake response before retrying, capped at 5 s.
     /// Earlier retries would only add load to a busy peer.
     pub fn set_min_timeout(&mut self, min_timeout: Duration) {
-        self.min_timeout = min_timeout.min(LAST_RETRY);
+        self.min_timeout = min_timeout.min(MAX_RETRY_DELAY);
     }
 
     /// Sets the incarnation for future initiations. Call it when the mesh raises this router's
@@ -274,6 +275,8 @@ impl Handshakes {
                 let entropy = &mut self.entropy;
                 match self.guard.admit(&reply_to, sender, message, entropy, now) {
                     Verdict::Accept => {
+                        // `mac1` is checked again to learn which cluster secret the sender has. The
+                        // response's `mac1` must use it too.
                         let own =
                             Mac1Check::new(self.config.identity.noise_key(), &self.config.psk);
                         let shared = own
@@ -397,9 +400,10 @@ impl Handshakes {
             mac1,
             handshake,
         });
-        // The cap on the exponent only prevents an overflow. `LAST_RETRY` is reached before it.
-        let backoff = FIRST_RETRY * (1 << attempt.tries.min(8));
-        attempt.next = kept_until.max(now + backoff.min(LAST_RETRY));
+        // The cap on the exponent only prevents an overflow. `MAX_RETRY_DELAY` is reached before
+        // it.
+        let backoff = FIRST_RETRY_DELAY * (1 << attempt.tries.min(8));
+        attempt.next = kept_until.max(now + backoff.min(MAX_RETRY_DELAY));
         attempt.tries += 1;
         self.output.push_back(Command::Handshake {
             to: Destination::Peer(peer, path),
@@ -460,6 +464,8 @@ impl Handshakes {
             self.attempts.remove(&peer);
         }
 
+        // Noise uses the initiator's active secret if this router has it. During a rotation, that
+        // may differ from `shared`, which is only for `mac1`.
         handshake.prefer(psk, offer.secret);
         let check = Mac1Check::new(&noise_key, psk);
         let index = self.next_index();

@@ -45,6 +45,7 @@ impl Journal {
         } else {
             self.room -= changes.count();
         }
+        // JSON encoding fails only for a map whose keys cannot be strings.
         let record = serde_json::to_vec(&changes).expect("pods have no maps");
         self.writes.push(JournalWrite {
             is_snapshot,

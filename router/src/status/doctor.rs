@@ -1,5 +1,5 @@
-//! The `weft doctor` checks that need only control plane state. The reconciler adds the checks of
-//! the host.
+//! The `weft doctor` checks that need only control plane state. The reconciler adds those that
+//! inspect the kernel.
 //!
 //! A [`Diagnosis`] sorts the problems by code, so their order here matters only within a code.
 

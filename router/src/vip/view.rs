@@ -108,7 +108,7 @@ impl VipController {
             .map(|peer| peer.to_string())
     }
 
-    fn port_line(
+    fn published_port(
         &self,
         port: SocketAddr,
         protocol: &str,
@@ -133,7 +133,7 @@ impl VipController {
     fn ingress(&self, network: &Network) -> impl Iterator<Item = (Published, &entries::Published)> {
         self.config.ingress.iter().map(|((port, protocol), to)| {
             let target = format!("{}:{}", to.name, to.port);
-            let mut line = self.port_line(*port, protocol.name(), target, network);
+            let mut line = self.published_port(*port, protocol.name(), target, network);
             line.is_local = to.is_local;
             (line, to)
         })
@@ -159,7 +159,7 @@ impl VipController {
         for service in &self.config.kubernetes.services {
             for (port, protocol) in &service.ports {
                 let port = SocketAddr::new(service.address, *port);
-                lines.push(self.port_line(port, protocol, service.name.clone(), network));
+                lines.push(self.published_port(port, protocol, service.name.clone(), network));
             }
         }
         lines
@@ -202,21 +202,24 @@ impl VipController {
         for (vip, name) in served {
             findings.extend(context.without_backend(vip, name).map(Finding::from));
         }
-        for (vip, name) in self.local_backends() {
-            findings.extend(self.local_problem(vip, name, context).map(Finding::from));
+        for (vip, name) in self.local_only_services() {
+            findings.extend(
+                self.owner_backend_problem(vip, name, context)
+                    .map(Finding::from),
+            );
         }
         findings
     }
 
     /// Returns the VIPs that have a `--local` port, with the names of its backends.
-    fn local_backends(&self) -> BTreeSet<(IpAddr, &String)> {
+    fn local_only_services(&self) -> BTreeSet<(IpAddr, &String)> {
         let local = self.config.ingress.iter().filter(|(_, to)| to.is_local);
         local.map(|((port, _), to)| (port.ip(), &to.name)).collect()
     }
 
     /// Checks that the containers of this host can use their VIPs.
     pub(crate) fn host_findings(&self, context: &PlanContext<'_>) -> Vec<Finding> {
-        let local = self.local_backends().into_iter();
+        let local = self.local_only_services().into_iter();
         let hidden = local.filter_map(|(vip, name)| self.hidden_client_problem(vip, name, context));
         let mut lines: Vec<Finding> = hidden
             .chain(self.routed_client_problems())
@@ -237,7 +240,8 @@ impl VipController {
     }
 
     /// Checks that this host has a backend for each VIP that it owns, if other hosts route the
-    /// VIP's clients here.
+    /// VIP's clients here. Such clients may reach only this host's backends, a limitation that
+    /// `docs/virtual-ips.md` lists.
     fn routed_client_problems(&self) -> impl Iterator<Item = Problem> {
         let kernel = &self.plan.kernel;
         let is_routed = |vip: &IpAddr| {
@@ -247,11 +251,10 @@ impl VipController {
                 .iter()
                 .any(|subnet| subnet.contains(vip))
         };
-        let ports = kernel
-            .ingress
-            .iter()
-            .filter(|(_, all)| !all.is_empty() && !all.iter().any(|one| one.is_local));
-        let mut vips: BTreeSet<IpAddr> = ports.map(|((port, _), _)| port.ip()).collect();
+        let served_elsewhere = kernel.ingress.iter().filter(|(_, backends)| {
+            !backends.is_empty() && !backends.iter().any(|backend| backend.is_local)
+        });
+        let mut vips: BTreeSet<IpAddr> = served_elsewhere.map(|((port, _), _)| port.ip()).collect();
         vips.retain(|vip| kernel.owned.contains_key(vip) && is_routed(vip));
         vips.into_iter().map(|vip| {
             let text = format!(
@@ -265,7 +268,12 @@ impl VipController {
     }
 
     /// Checks that the owner of a VIP with a `--local` port has a backend.
-    fn local_problem(&self, vip: IpAddr, name: &str, context: &PlanContext<'_>) -> Option<Problem> {
+    fn owner_backend_problem(
+        &self,
+        vip: IpAddr,
+        name: &str,
+        context: &PlanContext<'_>,
+    ) -> Option<Problem> {
         let owner = self.advertisements.owner(vip, context.network)?;
         let has_backend = if owner == self.settings.me {
             context.containers.serving(name).next().is_some()
@@ -275,6 +283,7 @@ impl VipController {
                 .called_elsewhere(name)
                 .any(|(peer, one)| peer == owner && one.is_backend())
         };
+        // `without_backend` reports a name that has no backend on any host.
         if !has_backend && context.count_backends(vip, name) > 0 {
             let owner = context.network.nickname(owner);
             return Some(Problem::error(
@@ -298,6 +307,7 @@ impl VipController {
         name: &str,
         context: &PlanContext<'_>,
     ) -> Option<Problem> {
+        // Without an elector, this host can never own the VIP.
         if !self.electors.contains_key(&vip) {
             return None;
         }

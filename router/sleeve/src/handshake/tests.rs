@@ -268,7 +268,7 @@ fn a_peer_that_lacks_the_active_secret_is_reached_with_an_accepted_one() {
     want(&mut one, 1, &[Path::DIRECT], now);
     let (first, _) = outputs(&mut one);
     assert!(!Mac1Check::new(two.config.identity.noise_key(), &two.config.psk).passes(&first[0]));
-    one.handle_timeout(now + FIRST_RETRY);
+    one.handle_timeout(now + FIRST_RETRY_DELAY);
     assert_eq!(deliver(&mut two, &outputs(&mut one).0, now), [Ok(())]);
     assert_eq!(deliver(&mut one, &outputs(&mut two).0, now), [Ok(())]);
 }

@@ -16,8 +16,8 @@ use weft_api::DNS_ADDRESS;
 
 use crate::reconcile::io::host::boot_id;
 
-const NAMESPACES: &str = "/run/netns";
-const SETTINGS: &str = "/etc/netns";
+const RUN_NETNS: &str = "/run/netns";
+const ETC_NETNS: &str = "/etc/netns";
 const FILE: &str = "resolv.conf";
 
 /// The `resolv.conf` of one namespace.
@@ -43,7 +43,7 @@ impl Origin {
     fn here() -> Self {
         Self {
             boot: boot_id().unwrap_or_default(),
-            device: fs::metadata(NAMESPACES).map_or(0, |found| found.dev()),
+            device: fs::metadata(RUN_NETNS).map_or(0, |found| found.dev()),
         }
     }
 
@@ -69,8 +69,8 @@ impl ResolvConf {
     pub fn of(netns: &Path) -> Option<Self> {
         let name = netns
             .file_name()
-            .filter(|_| netns.parent() == Some(Path::new(NAMESPACES)))?;
-        Some(Self(Path::new(SETTINGS).join(name).join(FILE)))
+            .filter(|_| netns.parent() == Some(Path::new(RUN_NETNS)))?;
+        Some(Self(Path::new(ETC_NETNS).join(name).join(FILE)))
     }
 
     /// Whether the file exists.
@@ -136,14 +136,14 @@ impl ResolvConf {
     }
 }
 
-/// Removes the `resolv.conf` files that a reset has made useless. Those of namespaces that another
-/// router on this machine serves stay.
+/// Removes the `resolv.conf` files that `weft reset` has made useless. Those of namespaces that
+/// another router on this machine serves stay.
 pub fn remove_unused() {
     remove_orphans();
-    for entry in fs::read_dir(SETTINGS).into_iter().flatten().flatten() {
+    for entry in fs::read_dir(ETC_NETNS).into_iter().flatten().flatten() {
         let resolver = ResolvConf(entry.path().join(FILE));
         if resolver.origin().is_some()
-            && has_dns_route(&Path::new(NAMESPACES).join(entry.file_name())) == Some(false)
+            && has_dns_route(&Path::new(RUN_NETNS).join(entry.file_name())) == Some(false)
         {
             resolver.remove();
         }
@@ -172,7 +172,7 @@ fn has_dns_route(netns: &Path) -> Option<bool> {
 /// Removes the `resolv.conf` files of namespaces that were deleted without a `weft detach`, or lost
 /// in a reboot.
 pub fn remove_orphans() {
-    remove_orphans_in(Path::new(SETTINGS), Path::new(NAMESPACES), &Origin::here());
+    remove_orphans_in(Path::new(ETC_NETNS), Path::new(RUN_NETNS), &Origin::here());
 }
 
 fn remove_orphans_in(settings: &Path, namespaces: &Path, here: &Origin) {

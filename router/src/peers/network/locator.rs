@@ -26,7 +26,8 @@ pub(super) struct Locator {
     /// The peers whose records come from the previous run, and that have not been heard in this
     /// one.
     cached: BTreeSet<PeerName>,
-    /// The duplicate addresses whose winners the local containers have been told of.
+    /// The duplicate addresses whose winners have been announced to the local containers, to
+    /// correct their ARP caches.
     announced_winners: BTreeMap<Ipv4Addr, MacAddr>,
     /// The routers that have gained or lost a MAC address since [`Self::take_changed`] was last
     /// called.
@@ -125,7 +126,8 @@ impl Locator {
         let all = self
             .endpoints
             .announce(&mesh.own_record().entries, me, &self.locations);
-        let announced = claims(me, true, all.clone(), &self.arbiter);
+        let is_reachable = true;
+        let announced = claims(me, is_reachable, all.clone(), &self.arbiter);
         let affected = self.locations.replace(me, announced);
         self.changed.extend(affected);
         mesh.set_all(all, now);
@@ -140,9 +142,13 @@ impl Locator {
     /// since the last call, each with the winner's MAC address.
     pub(super) fn take_new_winners(&mut self, mesh: &Mesh) -> Vec<(Ipv4Addr, MacAddr)> {
         let winner = |address: Ipv4Addr| {
-            self.arbiter
+            let has_yielded = self
+                .arbiter
                 .claims(address)
-                .find(|claim| claim.lease.has_yielded)?;
+                .any(|claim| claim.lease.has_yielded);
+            if !has_yielded {
+                return None;
+            }
             let mut endpoints = mesh
                 .record_entries(self.arbiter.winner(address)?)?
                 .readable::<Endpoint>();

@@ -94,7 +94,8 @@ impl TakenPorts {
         let mut problems = Vec::new();
         for (address, setting, protocol, effect) in all {
             let Some(address) = address else { continue };
-            let (ip, port) = (address.ip(), address.port());
+            let ip = address.ip();
+            let port = address.port();
             problems.push(if is_missing(address) {
                 missing_address(ip, &host.setting(setting))
             } else {
