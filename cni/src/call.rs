@@ -30,7 +30,7 @@ const NAME_RULE: &str =
 const CONTAINER_ID_LIMIT: usize = 180;
 /// Maximum length of an interface name in bytes: IFNAMSIZ without the terminating NUL.
 const INTERFACE_NAME_LIMIT: usize = 15;
-/// Maximum length of a path in bytes.
+/// Maximum length of a path in bytes: `PATH_MAX` without the terminating NUL.
 const PATH_LIMIT: usize = 4095;
 /// The default API socket of the router.
 const SOCKET: &str = "/run/weft/weft.sock";
@@ -396,7 +396,8 @@ impl NetConf {
             .map_err(|error| Error::configuration(format!("prevResult cannot be decoded: {error}")))
     }
 
-    /// The attachments that GC must keep.
+    /// The attachments that GC must keep. A missing list is an error, because reading it as empty
+    /// would detach every pod of the network.
     pub(crate) fn valid(&self) -> Result<Vec<CniName>, Error> {
         let missing = || Error::configuration("cni.dev/valid-attachments is missing");
         let valid = self.valid.as_ref().ok_or_else(missing)?.iter();

@@ -99,8 +99,8 @@ mod midstream;
 pub(crate) mod permits;
 pub(crate) mod secondary;
 
-/// The name prefix of the policies that admit the hosts which forward a VIP's clients. No other
-/// name has a space.
+/// The name prefix of the policies that admit the hosts which forward a VIP's clients. It cannot
+/// collide with a user's policy, whose name has no spaces.
 pub const VIP_EXEMPTION: &str = "published port ";
 
 const PACKETS: &str = "network policies";
@@ -203,6 +203,7 @@ impl Enforcement {
             .iter()
             .map(|one| Isolated::new(None, one))
             .collect();
+        // A remote backend's egress policies are enforced by its own host.
         chains.assign(&mut elsewhere, Direction::Ingress);
         isolated.append(&mut elsewhere);
         isolated.retain(|one| !one.chains.is_empty());
@@ -228,7 +229,7 @@ impl Enforcement {
 
     /// Updates the sets for the address of a remote container, which now belongs to these
     /// `endpoints` of the policies that [`Self::new`] got. Returns how many sets have changed. If
-    /// none has, a shared value is not copied.
+    /// none has, `Arc::make_mut` is not called, so the tables are not cloned.
     pub fn move_address(self: &mut Arc<Self>, address: IpAddr, endpoints: &[u32]) -> usize {
         let element = Element::Address(address);
         let mut changed = 0;
@@ -332,8 +333,8 @@ impl Enforcement {
     /// Returns the changes that bring the `inet` table to the desired state; none if it is up to
     /// date.
     pub(crate) fn plan_packets(&self, found: Option<&Table>) -> Vec<TableChange> {
-        // Each call of `packets_to_write` takes a new mark, so its table always differs from
-        // `found`.
+        // Compare before calling `packets_to_write`: it takes a new mark each time, so its table
+        // would always differ from `found`.
         if let Some([wanted, _]) = &self.tables
             && let Some(found) = found
             && self.marks.is_written(found, wanted, &self.bridge)

@@ -9,7 +9,7 @@
 //!
 //! A candidate is one address. It has its own backoff and at most one dial in progress, and
 //! `window.rs` limits the total. While a peer has a session, only its cheaper addresses are dialled
-//! (`peers.rs`).
+//! (`peers.rs`). `Cost`, in `addresses/cost.rs`, ranks the paths.
 
 mod backoff;
 mod peers;
@@ -96,8 +96,8 @@ pub(crate) struct Candidate {
 }
 
 impl Candidate {
-    /// Returns whether this candidate is known to refer to `peer`, by name or by one of the peer's
-    /// addresses.
+    /// Returns whether this candidate leads to `peer`. The name that has answered there decides.
+    /// If none has, the address is compared with `dial_targets`, those in the peer's record.
     fn refers_to(&self, key: &Key, peer: PeerName, dial_targets: &[Target]) -> bool {
         if let Some(answered) = self.peer {
             return answered == peer;
@@ -290,6 +290,7 @@ impl Dialer {
         // Target keys sort first, so this key is a target only if there are more than a few.
         let beyond_few = self.candidates.keys().nth(FEW_TARGETS);
         let has_few_targets = !matches!(beyond_few, Some(Key::Target(_)));
+        // QUIC leads to another site's gateway, which may never be reachable from here.
         let is_quic = key.target().transport() == TransportKind::Quic;
         let is_speculative =
             self.session_cost(key).is_some() || (is_quic && !self.is_last_used(key));
@@ -321,11 +322,12 @@ impl Dialer {
 
         let retry = now + candidate.backoff.next(priority, now, entropy);
         let is_scheduled = self.schedule(key, retry);
+        // No retry means that the peer has a session by another path, so nothing is wrong.
         is_reportable && is_scheduled
     }
 
-    /// Schedules another dial, if it is needed, to a candidate whose session has lost to another
-    /// one.
+    /// Schedules another dial, if it is needed, to a candidate whose connection was dropped in
+    /// favour of another session with the same peer.
     pub(crate) fn retry(&mut self, key: &Key, entropy: &mut Entropy, now: Instant) {
         let Some(candidate) = self.candidates.get_mut(key) else {
             return;
@@ -375,6 +377,7 @@ impl Dialer {
         let Some(candidate) = self.end_attempt(key) else {
             return;
         };
+        // Both hosts have this address, each in its own network.
         if matches!(key, Key::Peer(..)) {
             return self.address_moved(key);
         }

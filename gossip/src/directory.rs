@@ -134,8 +134,8 @@ pub(crate) struct Removal {
     remover_signature: Signature,
     /// The signatures of the CA keys, if an admin has removed the peer.
     approvals: Vec<(PublicKey, Signature)>,
-    /// The sequence number of this removal. The removing router chooses one above all that it has
-    /// seen.
+    /// Orders the removals for eviction, and is not signed. The removing router chooses a number
+    /// above all that it has seen.
     number: u64,
 }
 
@@ -176,6 +176,8 @@ impl Removal {
         codec::encode(&("weft removal", signing_key, fingerprint.incarnation, heir))
     }
 
+    /// Checks only the signatures. `Mesh::admits_removal` decides whether their keys have
+    /// authority.
     fn is_valid(&self, scheme: Scheme) -> bool {
         let bytes = Self::bytes(&self.signing_key, &self.fingerprint, self.heir);
         self.signature
@@ -550,6 +552,7 @@ impl Directory {
     /// entries. Signatures are not verified again. Suspended records load as ordinary ones, until
     /// `Mesh::new` checks the membership of all.
     pub(crate) fn load(&mut self, bytes: &[u8]) {
+        // This bounds the decoder's memory, not the length of the input.
         const LIMIT: usize = 4 * SIZE_LIMIT;
         let Some((checksum, body)) = bytes.split_first_chunk::<32>() else {
             return;

@@ -362,6 +362,7 @@ impl Mesh {
             boot,
             ..
         } = signed.record;
+        // A new peer counts as restarted too: both are dialled without backoff.
         let restarted = self
             .directory
             .stamp(name)
@@ -483,9 +484,11 @@ impl Mesh {
             return;
         }
 
-        // A session may be open already: reachability counts only the established ones.
+        // A session may be open already. Reachability counts it only once it is established: when
+        // the stored record is of the same run as the session (`Connections::confirm`).
         let has_connected = self.connections.session(peer).is_some();
         if restarted && !has_connected {
+            // A handshake is coming, and many at once make replies late (`load.rs`).
             self.load.count(now);
         }
         let is_dialled = has_connected || has_addresses;
@@ -556,6 +559,7 @@ impl Mesh {
         if let Some(local) = local {
             self.advertise(local.ip(), now);
         }
+        // `send_record` reads the directory, which has only what was published.
         self.publish_record(now);
         self.send_record(self.me, session);
 

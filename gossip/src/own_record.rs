@@ -19,8 +19,8 @@ const PUBLISH_INTERVAL: Duration = Duration::from_millis(50);
 /// Delay before publishing changes to this router's `NoSession` entries, which come in bursts and
 /// are not urgent.
 const LIST_DELAY: Duration = Duration::from_secs(1);
-/// Minimum interval between two increases of our incarnation, so that a cloned machine cannot cause
-/// a tight loop.
+/// A second increase of our incarnation is published this long after the first, so that a cloned
+/// machine cannot cause a tight loop. Another change of the record publishes it sooner.
 const RAISE_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of records of earlier runs that wait for the application. A peer sends at most
 /// two at a time.
@@ -31,7 +31,7 @@ pub(crate) struct OwnRecord {
     pub(crate) record: Record,
     pub(crate) identity: Identity,
     /// The port to advertise with the local addresses of our sessions; `None` if the addresses are
-    /// configured.
+    /// configured, or the listen port is 0.
     advertised_port: Option<u16>,
     pub(crate) observations: Observations,
     /// When the pending changes are published.
@@ -141,6 +141,7 @@ impl OwnRecord {
             let has = |all: &[Nic], local: &SocketAddr| {
                 all.iter().any(|nic| nic.address.addr() == local.ip())
             };
+            // `nics` may be incomplete (`NIC_LIMIT`), so an address that it never had stays.
             addresses
                 .local
                 .retain(|local| is_configured || has(nics, local) || !has(&before, local));
@@ -201,7 +202,9 @@ impl OwnRecord {
     ) {
         let ours = directory.entry(self.record.name);
         let theirs = entry.stamp();
+        // An equal stamp with other content counts too: a peer that has it would ignore our record.
         let is_newer = ours.is_some_and(|ours| ours != entry && ours.stamp() <= theirs);
+        // `self.record` is ahead of the directory while an earlier raise is unpublished.
         if !is_newer || theirs.incarnation < self.record.incarnation || !directory.is_valid(entry) {
             return;
         }

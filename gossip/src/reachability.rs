@@ -218,6 +218,7 @@ impl Reachability {
         let Some(ingress) = site(directory, peer).and_then(|site| self.ingress.get(site)) else {
             return false;
         };
+        // A fellow gateway must answer this router itself, whatever the records claim.
         !needs_session(directory, self.me, peer)
             && ingress
                 .iter()
@@ -388,7 +389,9 @@ impl Reachability {
         })
     }
 
-    /// The gateways of other sites to which this router forwards gossip from `origin`.
+    /// The gateways of other sites to which this router forwards gossip from `origin`. Gossip
+    /// follows a tree rooted at the origin's site. Just after a change of topology it is flooded
+    /// instead, because the gateways may compute different trees.
     pub(crate) fn next_gateways(
         &self,
         directory: &Directory,

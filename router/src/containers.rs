@@ -10,6 +10,7 @@
 //! An *attachment* is one container interface. A *lease* is an address in use, dated and listed in
 //! this router's gossip record. If two hosts list the same address, the younger lease *loses*
 //! (`containers/leases.rs`). The *bridge address* is the host's own address in the overlay.
+//! `HostState::exposed` lists the bridge addresses, even while the host is hidden.
 
 pub(crate) mod arguments;
 pub mod attachments;
@@ -206,6 +207,7 @@ impl Containers {
     }
 
     /// Returns the attachments, except those whose port is down because of an address conflict.
+    /// Unlike `Attachment::is_connected`, this includes those whose link is still being created.
     pub(crate) fn connected(&self) -> impl Iterator<Item = &Attachment> {
         self.iter()
             .filter(|attachment| attachment.conflicts.is_empty())
@@ -509,7 +511,7 @@ impl Containers {
     }
 
     /// Whether the host refuses new connections from the bridge. Only `weft expose` and CNI open
-    /// it.
+    /// it, and `weft hide` closes it again. With `--range none`, it is never hidden.
     pub(crate) fn is_hidden(&self) -> bool {
         let was_opened = self.host.outward || self.iter().any(Attachment::is_of_cni);
         self.settings.range.is_some() && (self.host.is_hidden || !was_opened)
@@ -547,6 +549,7 @@ impl Containers {
         // In an encrypted cluster, always masquerade host-to-pod connections to the host's bridge
         // address, so that replies return through the encrypted overlay.
         let protects_replies = exposed.is_some() && self.is_encrypted && self.is_useful_gateway();
+        // Even without external access, connections to a port that Docker publishes need a rule.
         if !self.host.outward && !protects_replies && !self.iter().any(Attachment::is_docker) {
             return (None, None);
         }

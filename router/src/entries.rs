@@ -1,4 +1,4 @@
-//! What people read about cluster entries of any kind: their names, the log of their changes, and
+//! Describes cluster entries of any kind for the CLI and the log: their names, their changes and
 //! their conflicts.
 //!
 //! Cluster entries are the signed, last-writer-wins map of cluster-wide configuration. A *conflict*
@@ -22,6 +22,7 @@ pub(crate) use kinds::unreadable_cluster_entries;
 const CONFLICT_LIMIT: usize = 10;
 /// The share of the size limit from which the entries count as nearly full, in percent.
 const NEARLY_FULL: usize = 90;
+/// A removed entry leaves a tombstone, which takes room until a renewal discards it.
 const RENEW: &str = "`weft entries renew` on an admin";
 
 /// Returns the name of an entry or a tombstone, as `KIND/ID`.

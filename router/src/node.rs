@@ -10,8 +10,9 @@
 //! | `UpdateTracker` | updates for the reconciler, and the calls that wait for them |
 //! | `Durability` | the outputs that wait until the state is on disk |
 //!
-//! A `handle_*` method only records its input. After a batch of inputs, a *reconcile pass* updates
-//! the features in this order, and repeats until nothing changes:
+//! A `handle_*` method passes its input to the feature concerned. After a batch of inputs, a
+//! *reconcile pass* (not the *reconciler*, which writes to the kernel) updates all features in this
+//! order, and repeats until nothing changes:
 //!
 //! ```text
 //!  network ──► removals, IPAM ──► waiting calls ──► containers ──► VIPs ──► our record
@@ -78,6 +79,7 @@ pub struct Node {
     local: LocalHost,
     updates: UpdateTracker,
     /// The calls that cannot complete yet, oldest first, each with the deadline of its next retry.
+    /// Every reconcile pass retries them all, so the deadline only wakes an idle node.
     waiting: Vec<(Call, Instant)>,
     durability: Durability<Deferred>,
     directory_pacer: DirectoryPacer,
@@ -526,6 +528,7 @@ impl Node {
     /// Rejects the calls whose state change could not be written.
     fn reject_unsaved(&mut self, error: &io::Error, now: Instant) {
         tracing::error!(%error, "the state cannot be written: new containers are rejected");
+        // A held `Output::Leave` is not rejected: it waits for the next attempt to write.
         let is_reply = |deferred: &Deferred| matches!(deferred.output, Output::Reply(..));
         for deferred in self.durability.failed(is_reply, now) {
             let Output::Reply(call, _) = deferred.output else {
@@ -563,8 +566,9 @@ impl Node {
     }
 
     /// Propagates changes between the features, then queues the outputs for the data plane, DNS,
-    /// kernel and disk. Does nothing without a new input. [`Self::poll_output`] calls it, so only a
-    /// reader of the state has to.
+    /// kernel and disk. Does nothing without a new input. [`Self::poll_output`] calls it, so call
+    /// it
+    /// directly only to read the node's state before polling.
     pub fn reconcile(&mut self) {
         let Some(now) = self.last_input.take() else {
             return;

@@ -13,9 +13,9 @@
 //! once, before the next kernel update. Any other change on another host only moves an address into
 //! sets or out of them (`PolicyEngine::move_addresses`).
 //!
-//! A router enforces the last policies that it had, however stale, and `lagging` names the hosts on
-//! which they are. Only what it knows nothing about stays closed: a container has no network until
-//! `permits` has admitted it.
+//! A router enforces the last policies that it had, however stale; `lagging` names the hosts that
+//! are behind. It fails closed only where it lacks the policies or a container's identity: a
+//! container has no network until `permits` has admitted it.
 //!
 //! Containers that no policy can tell apart share an *identity*. An *endpoint* here is what a
 //! policy selects, such as a local container or an identity, given as an index into
@@ -354,6 +354,7 @@ impl PolicyEngine {
         mesh: &mut Mesh,
         now: Instant,
     ) {
+        // The hash covers unreadable entries too, which the kernel does not enforce.
         let in_kernel = in_kernel.filter(|_| self.applied.are_readable());
         let is_final = in_kernel.is_none_or(|hash| is_saved && hash == self.hash);
         let state = PolicyState {
@@ -445,6 +446,7 @@ impl PolicyEngine {
     /// Notes the containers whose DNS queries Docker forwards from the host, and the ports that it
     /// publishes.
     pub(crate) fn follow_docker(&mut self, heartbeat: &DockerHeartbeat) {
+        // Before the plugin's first scan, an empty `ports` means unknown.
         let has_scanned = heartbeat.has_networks.is_some();
         let ports = has_scanned.then_some(&heartbeat.ports);
         if self.with_host_resolver != heartbeat.with_host_resolver
@@ -572,6 +574,8 @@ impl PolicyEngine {
 
     /// Returns the rules for the kernel.
     pub(crate) fn enforcement(&self) -> Arc<Enforcement> {
+        // Empty rules need not wait for gossip, unless a VIP port is published: they may then be
+        // empty only because its remote backends are still unknown.
         let inherits =
             self.may_inherit && (!self.enforcement.is_empty() || self.exemptions.is_published);
         if inherits {
@@ -700,6 +704,7 @@ impl PolicyEngine {
         let enforced = members.values().chain(&backends);
         fit_into_kernel(&mut policies, enforced.flat_map(|one| &one.endpoints));
         let aliases = others::aliases(&workloads.here, &members);
+        // Only the kernel's copy of the policies gets the VIP exemptions and the aliases.
         let mut open = self.exemptions.open(&policies);
         if !aliases.is_empty() {
             open.to_mut().add_aliases(&aliases);

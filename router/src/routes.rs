@@ -65,6 +65,7 @@ impl Distance {
         let is_remote = peer != network.mesh.name();
         let path = network.forwarding.datapaths.peer(peer);
         let has_datapath = path.is_some_and(|path| path.choice().datapath.is_some());
+        // On a kernel datapath, an announcer keeps forwarding while its router is stopped.
         let is_up =
             (has_datapath && network.mesh.reaches(peer)) || network.is_reached_by_kernel(peer);
         Self {
@@ -147,6 +148,7 @@ impl Routes {
         let own = &settings.kernel.routed_subnets;
         saved.linked.retain(|subnet| own.contains(subnet));
         let own = own.iter().map(|subnet| {
+            // A guess from the previous run, until `follow_reach` has the kernel's routes.
             let reach = if saved.linked.contains(subnet) {
                 Reach::Route
             } else {
@@ -186,6 +188,7 @@ impl Routes {
         now: Instant,
     ) {
         for (subnet, reach) in all {
+            // Remember a specific route: if it disappears, the default route is no substitute.
             if *reach == Reach::Route && self.saved.linked.insert(*subnet) {
                 self.is_unsaved = true;
                 self.needs_plan = true;
@@ -516,7 +519,7 @@ impl Routes {
             .filter_map(|peer| mesh.session_address(peer))
             .collect();
         let best = near().filter_map(|peer| self.reach(peer, subnet)).min();
-        // The answer matters most while the announcers are down, so the last one stands.
+        // The answer matters most while the announcers are down, so a saved "served" holds then.
         let was_served = sessions.is_empty() && self.saved.served.contains(subnet);
         was_served
             || best == Some(Reach::DefaultRoute)
@@ -525,7 +528,8 @@ impl Routes {
                 .any(|address| subnet.contains(&address.ip()))
     }
 
-    /// Returns the TCP servers that the router needs in order to start, and that have no mesh port.
+    /// Returns the TCP servers that bypass the subnet routes because the router needs them to
+    /// start: the Kubernetes API servers, and the dial targets on a port other than our mesh port.
     fn bypass(&self, mesh: &Mesh) -> Vec<HostPort> {
         let tcp = |address: Option<SocketAddr>, port| HostPort {
             protocol: Protocol::Tcp,

@@ -339,6 +339,7 @@ impl VipController {
 
         let has_changed = is_everything || !elections.is_empty();
         if has_changed {
+            // Read back the votes that were just written to our own record.
             self.advertisements
                 .read(self.settings.me, mesh, &mut self.outdated);
             self.outdated.owners.extend(elections);
@@ -413,8 +414,8 @@ impl VipController {
         let (name, nic, net) = self.nics.as_ref()?.towards(address)?;
 
         // A move breaks all established connections. An owner that has had a backend therefore
-        // keeps the VIP while that backend is replaced, unless it cannot forward to other hosts
-        // meanwhile.
+        // keeps the VIP while that backend is replaced, unless a port is `--local`, which it cannot
+        // forward to other hosts meanwhile.
         let was_owner = before
             .as_ref()
             .is_some_and(|(_, elector)| elector.is_owner());
@@ -462,6 +463,7 @@ impl VipController {
     ) -> Option<CandidateState> {
         let nics = self.nics.as_ref()?;
         let mut own_addresses = nics.all.values().flat_map(|nic| &nic.addresses);
+        // The address is the host's own. Peers recognize that by `InUse` with the candidate's MAC.
         if own_addresses.any(|own| own.addr() == address) {
             return Some(CandidateState::InUse(nic.mac));
         }

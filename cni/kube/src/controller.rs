@@ -49,7 +49,7 @@ pub enum Action {
     /// Ask the router to remove the named peers. It removes only those that a majority of routers
     /// cannot reach.
     RemoveLost(BTreeSet<String>),
-    /// Remove the named peer without a majority.
+    /// Remove the named peer without a majority, because too many nodes were deleted to leave one.
     RemoveByForce(String),
 }
 
@@ -72,7 +72,8 @@ pub struct Controller {
     /// The site and gateway role for which the router was last restarted. Prevents a restart loop
     /// if the router was launched without the saved settings.
     restarted_for: Option<(String, bool)>,
-    /// When lost peers were first seen, or when their removal was last tried.
+    /// When a member without a Node object was first seen unreachable ("lost"), or when its removal
+    /// was last tried.
     lost_since: Option<Instant>,
     /// Since when no router has run on this node.
     down_since: Option<Instant>,
@@ -215,7 +216,8 @@ impl Controller {
     }
 
     /// Updates the set of member peers. Returns the members that no longer appear in any Node
-    /// object's annotation.
+    /// object's annotation: the node was deleted, or its router has a new name. Such a member is
+    /// forgotten once the router no longer lists it.
     fn update_members(
         &mut self,
         nodes: &Nodes,
@@ -244,8 +246,8 @@ impl Controller {
     }
 
     /// Requests the removal of peers whose Node object was deleted, after a delay that depends on
-    /// this router's rank: the number of reachable routers on nodes whose names sort before its
-    /// own. While all `gone` peers are still reachable, only the first-ranked router sends the
+    /// this router's rank: the number of reachable members, other than `gone`, whose peer names
+    /// sort before its own. While all `gone` peers are still reachable, only rank 0 sends the
     /// request. It does so on every pass, so that a peer is removed soon after it goes down.
     fn remove_gone(
         &mut self,

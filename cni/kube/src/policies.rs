@@ -42,7 +42,7 @@ pub struct Cluster<'a> {
     pub namespaces: &'a BTreeMap<String, Namespace>,
     /// The nodes by name.
     pub nodes: &'a BTreeMap<String, CachedNode>,
-    /// The policies of both kinds.
+    /// The `NetworkPolicy` and `ClusterNetworkPolicy` objects.
     pub policies: Vec<&'a Object>,
 }
 
@@ -133,10 +133,11 @@ impl Updates {
     }
 
     /// Returns the next update, which may change nothing. `confirmed` has the UIDs of the local
-    /// pods that may start.
+    /// pods that may start, because all their policies are known (`confirmation.rs`).
     pub fn poll(&mut self, cluster: &Cluster<'_>, confirmed: BTreeSet<String>) -> PolicyUpdate {
         let has_policies = !cluster.policies.is_empty();
-        // The first policy, and the removal of the last, make the update a complete one.
+        // The first policy, and the removal of the last, make the update a complete one, because
+        // remote pods are tracked only while there is a policy.
         let sent = self
             .sent
             .take()
@@ -249,13 +250,15 @@ impl Sent {
                 None if before.is_some() => changes.deleted.push(name.as_str().into()),
                 None => {}
             }
+            // Identities count their pods. After a reset, the old one no longer counts this pod.
             if !identities_are_reset && let Some(identity) = before {
                 self.identities.remove(identity);
             }
         }
 
-        // `set_policies` discards all identities when the policies mention other strings. Every
-        // unchanged pod then is added again too, but sent only if its identity differs.
+        // An identity has only the labels and ports that policies name, so `set_policies` discards
+        // all identities when the strings in the policies change. Every unchanged pod then is added
+        // again too, but sent only if its identity differs.
         if identities_are_reset {
             for name in cluster.pods.keys().filter(|name| !changed.contains(*name)) {
                 let before = self.pods.remove(name.as_str());

@@ -42,6 +42,8 @@ impl Networks {
     /// /12. `taken` holds the routes of this node and the addresses of all nodes. `None` if every
     /// candidate has a conflict.
     pub fn choose(&self, taken: &[Ipv4Net]) -> Option<Ipv4Net> {
+        // A merely possible overlap with services does not rule out `clusterCIDR`: outside it,
+        // kube-proxy would masquerade the pods.
         if let Some(range) = self.proxy
             && ROUTER_PREFIXES.contains(&range.prefix_len())
             && is_free(range, &self.certain())
@@ -193,6 +195,7 @@ pub fn routes(table: &str, bridge: &str) -> Vec<Ipv4Net> {
 /// Parses the destination in one line; `None` for the header and for Weft's own routes.
 fn foreign_route(line: &str, bridge: &str) -> Option<Ipv4Net> {
     /// The first byte of the metric of the `unreachable` route that a router keeps for its range.
+    /// That route is not via the bridge, and would make our own range look taken.
     const GUARD_METRIC: u32 = 0x76;
 
     let words: Vec<&str> = line.split_whitespace().collect();

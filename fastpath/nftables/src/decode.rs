@@ -2,7 +2,8 @@
 //!
 //! The kernel dumps a rule as it was written, expression by expression. An expression that `encode`
 //! would not produce (for example, with a different register or operator) decodes as `Other`, so
-//! the rule differs from any desired rule.
+//! the rule differs from any desired rule. `Reject` is an exception: Weft never writes it, but
+//! must recognise it in the rules of other firewalls.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -32,7 +33,8 @@ pub(crate) fn table(message: &[u8]) -> u32 {
     number(message, NFTA_TABLE_FLAGS).unwrap_or_default()
 }
 
-/// Decodes a chain's name and hook, without its rules. `None` if it belongs to another table.
+/// Decodes a chain's name and hook, without its rules. `None` if it belongs to another table: the
+/// kernel dumps the chains of all tables in a family.
 pub(crate) fn chain(message: &[u8], table: &str) -> Option<(String, Chain)> {
     if text(message, NFTA_CHAIN_TABLE)? != table {
         return None;
@@ -247,6 +249,8 @@ fn set_mark(data: &[u8]) -> Option<Expression> {
     (found == (NFT_REG_1, NFT_META_MARK)).then_some(Expression::SetMark)
 }
 
+/// Decodes a load of the mark into a later field of a concatenated key. The registers hold 64
+/// bytes, in words of 4; a load at offset 0 is a plain `Meta::Mark`.
 fn concat_mark(data: &[u8]) -> Option<Expression> {
     let found = (number(data, NFTA_META_DREG)?, number(data, NFTA_META_KEY)?);
     (4..64)
@@ -367,6 +371,7 @@ fn ct(data: &[u8]) -> Option<Expression> {
     }
 }
 
+/// Decodes a load of an address from a conntrack tuple. Direction 1 is `IP_CT_DIR_REPLY`.
 fn ct_address(data: &[u8]) -> Option<Expression> {
     let key = number(data, NFTA_CT_KEY)?;
     let reply = attribute(data, NFTA_CT_DIRECTION)? == [1];
@@ -379,7 +384,8 @@ fn ct_address(data: &[u8]) -> Option<Expression> {
     (number(data, NFTA_CT_DREG)? == NFT_REG_1).then_some(address)
 }
 
-/// Decodes an `immediate` expression that loads a constant.
+/// Decodes an `immediate` expression that loads a constant. Register 3 holds only the port of a
+/// DNAT, whose address is in register 1.
 fn value(data: &[u8]) -> Option<Expression> {
     let value = attribute(attribute(data, NFTA_IMMEDIATE_DATA)?, NFTA_DATA_VALUE)?;
     match number(data, NFTA_IMMEDIATE_DREG)? {

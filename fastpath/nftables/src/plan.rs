@@ -192,7 +192,8 @@ impl Table {
         None
     }
 
-    /// Returns the element changes for the static sets that exist in both tables.
+    /// Returns the element changes for the static sets that exist in both tables. A new set is
+    /// created with its elements, and a dynamic one is filled by packets.
     fn plan_elements(&self, desired: &Self, what: &'static str) -> Vec<TableChange> {
         let mut changes = Vec::new();
         for (name, desired) in &desired.sets {

@@ -15,7 +15,7 @@ pub(crate) const PORT_PREFIX: &str = "port.weft.internal/";
 /// can match it by value.
 const OTHER_VALUE: &str = "*";
 
-/// The longest label value or DNS label, and the longest DNS subdomain, in bytes.
+/// The longest "word" in bytes: a label's value, or its key without the prefix.
 const WORD_LIMIT: usize = 63;
 const SUBDOMAIN_LIMIT: usize = 253;
 /// The longest port name, in bytes (RFC 6335).
@@ -80,7 +80,8 @@ pub enum LabelError {
 /// Checks a label that a user gives to a container.
 ///
 /// # Errors
-/// Kubernetes would reject the key or the value, or the label is a malformed named port.
+/// Kubernetes would reject the key or the value, or the label is a malformed named port. The value
+/// of a named port may contain `/`, unlike in Kubernetes.
 pub fn check_label(key: &str, value: &str) -> Result<(), LabelError> {
     check_key(key)?;
     if !key.starts_with(PORT_PREFIX) {

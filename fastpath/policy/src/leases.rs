@@ -128,7 +128,7 @@ impl NamesByAddress {
 #[derive(Debug, Default)]
 pub struct PodIndex {
     pods: BTreeMap<Arc<str>, KnownPod>,
-    /// The pods that have an endpoint of their own.
+    /// The pods that have an endpoint of their own. `weft-kube` gives one to each local pod.
     listed: BTreeSet<Arc<str>>,
     /// The pods that have an address in their status.
     reporters: NamesByAddress,
@@ -230,6 +230,7 @@ impl PodIndex {
     }
 
     /// Returns a pod that has this address in its status, if no other router has a lease for it.
+    /// The index lacks the leases of local pods, so the caller must rule those out.
     pub fn unleased_pod(&self, address: IpAddr) -> Option<&str> {
         let pod = self.reporters.get(address).next()?;
         let is_leased = self.lessors.get(address).next().is_some();
@@ -324,6 +325,7 @@ impl PodIndex {
     fn users(&self, address: IpAddr) -> Vec<Option<&str>> {
         let lease = |peer| (peer, &self.leases[peer].addresses[&address]);
         let leases: Vec<(&str, &Lessee)> = self.lessors.get(address).map(lease).collect();
+        // There is normally one lease: the router passes only the winner of a duplicate address.
         let current = leases
             .iter()
             .rfind(|(peer, _)| self.leases[*peer].is_current);

@@ -118,7 +118,8 @@ impl<'a> Review<'a> {
         (pods.collect(), format!("namespaces {selector}"))
     }
 
-    /// Notes the namespaces in which the policy would select containers, and which have no policy.
+    /// Notes the namespaces in which the policy would select containers, and which have no policy
+    /// among those being applied.
     /// Its author may expect a policy without a namespace to apply everywhere.
     fn other_namespaces(&mut self, selector: &Selector) {
         let Objects {
@@ -129,6 +130,7 @@ impl<'a> Review<'a> {
         } = self.objects;
         let matching = pods.iter().filter(|pod| selector.selects(&pod.labels));
         let matched: BTreeSet<&str> = matching.map(|pod| pod.namespace.as_str()).collect();
+        // `namespaces` omits those with an invalid name.
         let is_open = |namespace: &&str| {
             namespaces.contains_key(*namespace)
                 && policies.iter().all(|one| one.namespace != *namespace)

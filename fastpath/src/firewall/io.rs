@@ -41,6 +41,7 @@ pub use forward::{ForwardChains, ForwardReport};
 pub struct Firewall {
     bridge: BridgeName,
     pub(crate) session: Session,
+    /// One nftables handle for each of our tables, with the component that depends on the table.
     connections: Vec<(Component, Connection)>,
     /// The kernel's version. If it is unknown, `protect` takes ownership of no table.
     release: Option<Release>,
@@ -182,10 +183,14 @@ impl Firewall {
         Ok(changes)
     }
 
-    /// Keeps other processes from changing or removing the filtering tables, if `enforcement` asks
-    /// for that and the kernel is Linux 6.9 or later. Subnet routes ask for it by themselves. Ties
-    /// the tables that need the router to its process. Does neither while the host's saved ruleset
-    /// has our tables, because it would not load. Call it after [`Self::converge`].
+    /// Sets the ownership of each table. Call it after [`Self::converge`].
+    ///
+    /// If `enforcement` asks for protection, other processes can no longer change or remove the
+    /// filtering tables (Linux 6.9 or later). The tables for routed subnets are also protected
+    /// whenever there are such subnets. Tables that need a running router vanish with its process.
+    ///
+    /// No table is owned while the host's saved ruleset has copies of ours, because the kernel
+    /// would then reject that whole file.
     ///
     /// # Errors
     /// Fails if the kernel rejects the transaction for a table, which then stays as it was.
@@ -216,8 +221,8 @@ impl Firewall {
             result = result.and(protected);
         }
         match result {
-            // A later version may have left expressions that this one cannot write. It soon
-            // replaces those tables.
+            // A newer Weft may have left expressions that this one cannot write. Inherited tables
+            // are soon replaced anyway.
             Err(error) if enforcement.is_inherited() => {
                 tracing::debug!(%error, "cannot protect a table")
             }
@@ -263,6 +268,7 @@ impl Firewall {
     /// # Errors
     /// Fails if the kernel rejects the request. A kernel without nf_tables has no tables.
     pub fn unknown_tables(&self) -> Result<Vec<TableId>, Error> {
+        // The table for native routing is ours too, but is not among `connections`.
         let native = native::table_id(&self.bridge);
         let is_known = |table: &TableId| {
             let connections = self.connections.iter().map(|(_, one)| one);
@@ -333,8 +339,8 @@ impl Firewall {
         None
     }
 
-    /// Returns the ARP requests that closed ports have just sent, each as the port and the target
-    /// address.
+    /// Returns the recent ARP requests of ports without a permit, each as the port and the target
+    /// address. The router answers them when it grants the permit, to save the container a retry.
     pub(crate) fn dropped_arp_requests(&self) -> Vec<(String, IpAddr)> {
         let mut requests = Vec::new();
         for element in self.elements_of_permits(permits::ASKED) {

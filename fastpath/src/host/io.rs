@@ -216,7 +216,8 @@ impl Prerequisites {
                     opened.insert(nic.clone());
                 }
             } else if host.opened.contains(nic) {
-                // The whole host forwards now, so this interface no longer does for Weft alone.
+                // Forwarding has since been enabled host-wide, so Weft must stop filtering this
+                // interface. On such a host, `close` removes only the tag.
                 if let Err(error) = nic.close(&self.kernel).await {
                     tracing::debug!(%error, "failed to remove the tag of an interface");
                 }
@@ -272,6 +273,7 @@ impl Prerequisites {
     }
 
     /// Corrects one sysctl if the router manages it. Returns a problem if its value stays wrong.
+    /// One that cannot be read, such as that of a missing interface, is skipped.
     async fn keep_setting(&self, setting: &Setting) -> Option<Problem> {
         let value = settings::read(&setting.path)?;
         if setting.good.contains(&value) {

@@ -22,7 +22,7 @@
 //! The neighbour entries let the bridge answer ARP requests for announced addresses (proxy ARP).
 //! The bridge answers only while its FDB has the MAC address behind an uplink, so a stale entry is
 //! harmless. Neighbour entries are *permanent*, because the kernel keeps only about a thousand
-//! dynamic ones (`gc_thresh3`). For that reason local containers have them too
+//! dynamic ones (`gc_thresh3`). Local containers get permanent ones for the same reason
 //! ([`Desired::neighbours`](crate::Desired::neighbours)).
 
 use std::collections::{BTreeMap, BTreeSet};

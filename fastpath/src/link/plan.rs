@@ -2,7 +2,7 @@
 //! interrupt.
 //!
 //! Planning is a pure function, so a plan can be printed before it is applied, and tested without a
-//! kernel. The bridge comes before its ports, and an interface is set up only after it is fully
+//! kernel. The bridge comes before its ports, and an interface is brought up only after it is fully
 //! configured. FDB entries come last, because the kernel accepts dynamic entries only on ports that
 //! are up. A plan never touches foreign interfaces.
 
@@ -138,6 +138,7 @@ pub(crate) fn refine(name: &str, wanted: &Link, actual: &Actual) -> Result<Vec<C
 }
 
 /// Checks that the name is free, or belongs to one of our interfaces of the desired type.
+/// An unmarked one counts as ours: Weft created it, and `refine` adds the missing alias.
 pub(crate) fn check(name: &str, wanted: &Link, actual: &Actual) -> Result<(), Error> {
     let Some(found) = actual.links.get(name) else {
         return Ok(());

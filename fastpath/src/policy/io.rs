@@ -1,4 +1,5 @@
-//! Discovers the secondary interfaces of our containers.
+//! Discovers the secondary interfaces of our containers: those besides the Weft link, through which
+//! traffic could bypass network policies.
 //!
 //! The kernel assigns an ID (nsid) to the namespace of each veth peer, and can dump addresses by
 //! nsid. So discovery needs neither `setns` nor a namespace descriptor, which would keep the
@@ -65,9 +66,9 @@ impl InterfaceDiscovery {
         self.namespaces.extend(namespace);
     }
 
-    /// Returns the secondary interfaces of all containers. If `inside` is false, only the host-side
-    /// interfaces and the ports on Docker's gateway bridge are returned, which takes one netlink
-    /// request unless such a port is new.
+    /// Returns the secondary interfaces of all containers. Addresses inside the containers are
+    /// dumped only if `inside` is true, or to pin a new port on Docker's gateway bridge. Without
+    /// `inside`, only the host-side interfaces and the ports on that bridge are returned.
     ///
     /// # Errors
     /// Fails if the interfaces or addresses of the host cannot be dumped.
@@ -134,8 +135,8 @@ impl InterfaceDiscovery {
         veths
     }
 
-    /// Lists the `others` interfaces of a container under each of its Weft links. To one such link,
-    /// the rest of them are secondary too.
+    /// Lists the `others` interfaces of a container under each of its Weft links. If it has several
+    /// Weft links, each also lists the remaining ones as secondary.
     fn add_container(
         &self,
         found: &mut SecondaryInterfaces,
@@ -170,7 +171,7 @@ impl InterfaceDiscovery {
     }
 
     /// Returns the secondary interfaces of one container, except its port on the gateway bridge,
-    /// given its host veths and its addresses (`inside`).
+    /// given its host veths, its addresses (`inside`) and those of the host (`networks`).
     fn others(
         &self,
         host: &Observed,
@@ -186,6 +187,7 @@ impl InterfaceDiscovery {
             };
             if !self.is_ours(host, veth) {
                 match bridge_port(host, networks, veth, &addresses) {
+                    // `scan` has already listed this port, with its pinned addresses.
                     Ok(port) if port.bridge == GATEWAY_BRIDGE => {}
                     Ok(port) => others.push(SecondaryInterface::Bridged(port)),
                     Err(reason) => {
@@ -249,6 +251,7 @@ fn bridge_port(
     if networks.is_empty() {
         return Err(format!("this host has no address on {bridge}"));
     }
+    // Traffic between two ports of a bridge reaches the policy rules only through `br_netfilter`.
     for network in &networks {
         let setting = if network.addr().is_ipv4() {
             "bridge-nf-call-iptables"
@@ -277,7 +280,7 @@ fn own_addresses(host: &Observed, networks: &Addresses) -> impl Iterator<Item = 
         .filter(|net| !net.addr().is_loopback())
 }
 
-/// Returns the host's addresses on a bridge, except the link-local one.
+/// Returns the host's addresses on a bridge or any other interface, except IPv6 link-local ones.
 fn subnets(host: &Observed, networks: &Addresses, bridge: &str) -> Vec<IpNet> {
     let all = host
         .seen

@@ -164,7 +164,7 @@ impl Connector {
 
         let mut config = self.config.clone();
         config.introduction.path = path;
-        // During a rotation the peer may have either key, so each redial tries the next.
+        // During a rotation the peer may have either secret, so a mismatch moves on to the next.
         let offset = key.map_or(0, |key| self.dialer.secret_offset(key));
         config.psk = config.psk.rotated(offset);
 
@@ -292,7 +292,8 @@ impl Connector {
             .is_some_and(|pending| pending.dial.is_some())
     }
 
-    /// Reports the duration of an outbound handshake to the dial window.
+    /// Reports the duration of an outbound handshake to the dial window, the limit on concurrent
+    /// dials. Slow handshakes shrink it.
     fn handshake_ended(&mut self, id: ConnectionId, now: Instant) {
         if let Some(pending) = self.handshakes.get(&id)
             && let Some(dial) = &pending.dial
@@ -362,6 +363,7 @@ impl Connector {
         let key = pending.dial.take().map(|dial| dial.key);
         self.deadlines.set(id, None);
         match &key {
+            // Another router has answered. Its session is kept, but `wanted` was not reached.
             Some(key @ Key::Peer(wanted, _)) if *wanted != peer => self.dialer.address_moved(key),
             Some(key) => self
                 .dialer
@@ -412,7 +414,7 @@ impl Connector {
                 self.dialer.ourselves(&dial.key, now);
             }
         }
-        // Most refusals are ones that an administrator can lift at any moment.
+        // An administrator can lift most refusals at any moment, so the backoff stays short.
         let is_curable = !matches!(refusal, Refusal::Ourselves | Refusal::Clone(_));
         if is_curable && let Some(dial) = &pending.dial {
             self.dialer.expect_soon(&dial.key, now);

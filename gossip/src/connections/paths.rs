@@ -2,7 +2,8 @@
 //! plane sends the containers' frames to the same address.
 //!
 //! Both sides switch to the cheapest session, or among equals to the newest, once it has answered a
-//! ping. The peer with the lower name closes the others. So neither reports the peer as lost.
+//! ping. The peer with the lower name closes the others. A session stays open throughout, so
+//! neither side reports the other as lost.
 
 use std::cmp::Reverse;
 use std::net::SocketAddr;
@@ -27,8 +28,9 @@ const ACTIVE_GRACE: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Frames {
     Pass,
-    /// They are lost, and the path counts as broken from this time on.
+    /// They are being lost. Unless they pass again by this deadline, the path becomes `Broken`.
     Lost(Instant),
+    /// The session ranks as `Cost::BROKEN`, so that one on another path replaces it.
     Broken,
 }
 
@@ -90,7 +92,8 @@ impl Connections {
             return;
         }
 
-        // The best comes last, like the active one. A higher ID is a newer connection.
+        // The best goes last, because the last of `peer.connections` is the active session. A
+        // higher ID is a newer connection.
         let mut ranked = peer.connections.clone();
         ranked.sort_by_key(|id| (Reverse(self.links[id].rank()), *id));
         let Some((best, others)) = ranked.split_last() else {
@@ -103,6 +106,7 @@ impl Connections {
 
         let has_moved = peer.connections.last() != Some(best);
         peer.connections.clone_from(&ranked);
+        // The first report waits for the peer's record. This one only announces a switch.
         if peer.reported.is_some() {
             self.report_established(name);
         }

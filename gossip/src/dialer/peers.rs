@@ -164,10 +164,12 @@ impl Dialer {
             candidate.error = None;
             candidate.tried_since = None;
             candidate.reported = None;
+            // Only a proven address earns the short backoff, for when this session ends.
             if has_worked {
                 candidate.backoff.expect_soon(now);
             }
         }
+        // With a session, this cancels the planned dials that are of no use now (`next_dial`).
         self.dial_in_order(peer, true, now + self.first_delay(peer, entropy));
     }
 
@@ -186,7 +188,8 @@ impl Dialer {
         self.dial_in_order(peer, !has_timed_out, now + self.first_delay(peer, entropy));
     }
 
-    /// Keeps sessions from moving back to the address that is now in use.
+    /// Keeps sessions from moving back to the address now in use, because it has lost frames. The
+    /// ban is temporary, and does not apply while the peer has no session.
     pub(crate) fn avoid_last_used(&mut self, peer: PeerName, now: Instant) {
         let Some(target) = self.last_used(peer).cloned() else {
             return;
@@ -202,7 +205,7 @@ impl Dialer {
     }
 
     /// Schedules staggered dials to a peer's addresses from `due` on, the cheapest first. The
-    /// address that was last in use goes before all others, or else after them.
+    /// address that was last in use goes first if `prefers_last_used`, and otherwise last.
     fn dial_in_order(&mut self, peer: PeerName, prefers_last_used: bool, mut due: Instant) {
         let mut keys = self.candidates_of(peer);
         keys.sort_by_key(|key| {
@@ -235,6 +238,7 @@ impl Dialer {
         };
 
         // The peer has a session, so only another of its own addresses can offer a better path.
+        // An unranked session must stay on its network (`Connector::ranks_paths`).
         if matches!(key, Key::Target(_)) || self.is_last_used(key) || session == Cost::UNRANKED {
             return None;
         }

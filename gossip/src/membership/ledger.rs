@@ -23,11 +23,11 @@ use crate::keyring::PublicKey;
 use crate::peer::PeerName;
 use crate::record::Signature;
 
-/// The size from which admins add no tokens or hosts, in bytes. It holds about 10,000 hosts with a
-/// token each.
+/// The ledger size at which admins stop adding tokens and hosts, in bytes: about 10,000 hosts with
+/// a token each.
 pub(super) const SIZE_LIMIT: usize = 3 << 20;
-/// The size from which nothing is stored, in bytes. The room above `SIZE_LIMIT` is reserved for
-/// revocations. A full ledger still fits into one message of 8 MiB.
+/// The size at which a ledger takes no more decisions, in bytes. The room above `SIZE_LIMIT` is
+/// reserved for revocations. A full ledger still fits into one message of 8 MiB.
 const HARD_LIMIT: usize = 7 << 20;
 /// How many of the latest revocations are kept at least. A host that was revoked earlier still
 /// cannot use its old token, but a new token would admit its key.
@@ -137,7 +137,7 @@ impl TokenState {
         self.is_used_up() || !self.closures.is_empty()
     }
 
-    /// Returns the hosts that any decision about the token names.
+    /// Returns the hosts that an `Authorized` or a `Closed` of the token names, with duplicates.
     fn known(&self) -> impl Iterator<Item = &PublicKey> {
         self.hosts.keys().chain(self.closures.iter().flatten())
     }
@@ -165,7 +165,7 @@ impl TokenState {
 }
 
 fn has_key(names: &BTreeSet<PeerName>, host: &PublicKey) -> bool {
-    // A name is a hash of the key, and most tokens have no such list.
+    // Most lists are empty, and the first test then saves hashing the key into a name.
     !names.is_empty() && names.contains(&PeerName::of_key(host))
 }
 
@@ -211,7 +211,7 @@ impl Ledger {
     }
 
     /// Stores the new decisions of this key, and returns them. Stops at the first that fails
-    /// `is_genuine`.
+    /// `is_genuine`, or when the ledger is full.
     pub(super) fn merge(
         &mut self,
         decisions: &[SignedDecision],
@@ -393,6 +393,7 @@ impl Ledger {
         match self.tokens.get(&token) {
             Some(state) => state.admits(host),
             None if self.is_spent(token) => Err(TokenRefusal::Revoked),
+            // The token's `Issued` may not have arrived yet. Its ticket proves that it exists.
             None => Ok(()),
         }
     }
@@ -445,6 +446,8 @@ impl Ledger {
         for terms in tokens {
             let token = terms.id;
             if !terms.is_reusable {
+                // The closure lists the host, or it would imply the `Revoked` below. That would be
+                // dropped, and another token could admit the host.
                 decisions.extend(self.closure(token, Some(host)));
             }
             decisions.push(Decision::Revoked {

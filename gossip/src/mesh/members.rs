@@ -72,8 +72,8 @@ impl Mesh {
         credentials.is_some_and(|all| all.secrets().any(|ca| self.membership.ledger(ca).is_some()))
     }
 
-    /// Whether a router shows credentials only for other keys than the current one. An
-    /// authorization proves only that it has once had that key.
+    /// Whether a router has credentials, but neither the secret nor a ticket of the current CA key.
+    /// An authorization does not count: it proves only that the router once had that key.
     pub fn lacks_current_key(&self, record: &Record) -> bool {
         let credentials = Credentials::of(record);
         let ca = &self.membership.current().ca;
@@ -273,9 +273,9 @@ impl Mesh {
         self.outputs.push_back(Output::MembershipChanged);
     }
 
-    /// Handles all decisions that a peer has of one key, and replies with those that it lacks. That
-    /// peer runs one exchange at a time, so a revoked host could otherwise occupy it and keep it
-    /// from fetching the revocation.
+    /// Merges a peer's whole ledger of one CA key, and replies with the decisions that it lacks.
+    /// They are pushed because the peer runs one anti-entropy exchange at a time: a revoked host
+    /// could occupy that, and keep the peer from fetching the revocation.
     pub(super) fn take_ledger(
         &mut self,
         from: SessionHandle,
@@ -304,7 +304,7 @@ impl Mesh {
     }
 
     /// Authorizes new hosts and checks all records, if a decision, a key or a ticket has changed or
-    /// a token has expired.
+    /// a token has expired, or if this router has gained or lost the ability to sign.
     pub(super) fn review_members(&mut self, now: Instant) {
         // A borrowed secret signs only what its command asks for.
         let can_sign = self.borrowed.is_empty() && self.check_can_decide().is_ok();
@@ -356,6 +356,7 @@ impl Mesh {
                 Err(Refusal::Revoked(..)) => {
                     tracing::debug!(%peer, "peer revoked");
                     let last_known = self.last_known(peer);
+                    // No tombstone is needed here: the revocation keeps the record out.
                     self.directory.forget(peer);
                     self.forget_peer(peer, last_known, now);
                 }

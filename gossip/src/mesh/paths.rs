@@ -11,7 +11,8 @@ use crate::peer::PeerName;
 use crate::record::{Record, expect_session};
 use crate::target::Target;
 
-/// How many addresses are saved even if the records have them, because those may be lost.
+/// How many addresses are saved even if the records have them, so that a router that loses its
+/// saved records still has peers to dial.
 const ALWAYS_SAVED: usize = 8;
 
 impl Mesh {
@@ -37,6 +38,7 @@ impl Mesh {
         connector.dialer.forget_dials();
 
         // The cost of a peer's address depends on the local NICs, so rank them all again.
+        // Treating the peers as restarted also resets their backoff.
         for peer in self.records().map(|record| record.name).collect::<Vec<_>>() {
             self.discover(peer, true, now);
         }
@@ -142,6 +144,7 @@ impl Mesh {
         if connector.discovery {
             for (peer, target) in last_used {
                 connector.dialer.set_last_used(peer, target);
+                // This only schedules the dial. `discover` adds the record's addresses later.
                 connector
                     .dialer
                     .learn(peer, &[], true, &mut connector.entropy, now);

@@ -82,7 +82,8 @@ impl Mesh {
 
     /// Whether this router would accept it if `remover` removed `peer`. An admin may remove any
     /// peer. For a member, this router must reach a majority and have lost the peer for 30 s, so
-    /// that neither one member nor a minority partition can remove a running peer.
+    /// that neither one member nor a minority partition can remove a running peer. A peer that
+    /// is suspended or already removed has no such protection.
     pub fn may_be_removed(&self, peer: PeerName, remover: PeerName, now: Instant) -> bool {
         let is_admin = if remover == self.me {
             self.can_sign()
@@ -114,7 +115,7 @@ impl Mesh {
     }
 
     /// The peers that have left, were removed or were revoked, each with its heir. A peer without
-    /// an heir is its own.
+    /// an heir is paired with itself.
     pub fn departed(&self) -> impl Iterator<Item = (PeerName, PeerName)> {
         let tombstones = self.directory.entries().filter_map(|entry| match entry {
             Entry::Removed(removal) => Some((entry.name(), removal.heir)),

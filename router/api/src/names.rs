@@ -120,6 +120,7 @@ impl RuntimeNames {
             self.unusable.insert(shown);
             return;
         };
+        // Names are stored relative to the domain, so `web.weft.internal` is the same as `web`.
         let name = name
             .strip_suffix(DNS_DOMAIN)
             .and_then(|name| name.strip_suffix('.'))
@@ -246,7 +247,8 @@ impl Attachment {
     }
 
     /// Returns what to call the container in a message: the name that its runtime knows it by, else
-    /// the path of its namespace, else its id.
+    /// the path of its network namespace, else its id. One in `/run/netns` goes by that path even
+    /// if it has a name, unless it is a pod.
     pub fn display_name(&self) -> String {
         match (&self.pod, self.names.first()) {
             (Some(pod), _) => pod.to_string(),

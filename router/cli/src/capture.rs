@@ -1,7 +1,8 @@
 //! `weft capture`: captures container traffic before encryption and after decryption.
 //!
 //! Every frame crosses the local bridge, whichever datapath it takes, so the CLI captures on the
-//! bridge itself. It queries the router only for the bridge name and the list of containers.
+//! bridge itself, or on the host veth of one container. No frame comes through the router, which
+//! only supplies the names of the bridge, the containers and the peers.
 
 use std::{
     net::{Ipv4Addr, Ipv6Addr},
@@ -59,6 +60,7 @@ pub(super) fn run(context: &mut Context<'_>, arguments: &Capture) -> Result<Exit
             let saved = sniffer
                 .save(file, limit)
                 .with_context(|| format!("cannot write {}", file.display()))?;
+            // With `-`, stdout carries the pcap stream, which a summary would corrupt.
             if file.as_os_str() != "-" {
                 context
                     .output
@@ -80,7 +82,7 @@ pub(super) fn run(context: &mut Context<'_>, arguments: &Capture) -> Result<Exit
     Ok(ExitCode::Done)
 }
 
-/// Returns the host veth of the container with this name, ID, namespace or IP address.
+/// Returns the host veth of the container with this name, ID, network namespace or IP address.
 fn host_veth(status: &Status, name: &str) -> Result<String, CliError> {
     let path_suffix = format!("/{name}");
     let is_named = |one: &&Attachment| {

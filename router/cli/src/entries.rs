@@ -1,5 +1,4 @@
-//! `weft entries`: lists the cluster entries, ends their conflicts, and frees the room of deleted
-//! ones.
+//! `weft entries`: lists the cluster entries, resolves their conflicts, and discards tombstones.
 //!
 //! Cluster entries are the items of cluster-wide state, such as policies and VIPs. A conflict
 //! arises when two hosts write one concurrently. A deleted entry stays as a tombstone until
@@ -21,7 +20,7 @@ use super::args::{EntriesCommand, Renew};
 use super::{Context, error::CliError, table::Table};
 use crate::exit_code::ExitCode;
 
-/// An entry that has a value, as it is shown.
+/// An entry as it is shown. Tombstones have no row.
 #[derive(Debug, Serialize)]
 struct Row {
     /// `KIND/ID`.

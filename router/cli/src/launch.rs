@@ -90,7 +90,9 @@ pub(super) fn run(
         .cloned()
         .collect();
     let exposed = secret_file.clone().filter(|path| is_world_readable(path));
-    // The secret file takes precedence over the environment.
+    // `launch` answers `Request::Settings`, by which `weft init` adopts a router that was launched
+    // by hand. It omits a `WEFT_SECRET` that the secret file overrides. An error in it fails only
+    // that request.
     let used_secret = match arguments.secret_file {
         Some(_) => None,
         None => secret.clone(),
@@ -249,7 +251,8 @@ fn config(
 }
 
 /// Returns the keys in the secret file, or else in `secret`, the value of `WEFT_SECRET`.
-/// `None` means that no secret is configured, and `Keyring::OPEN` that it is off on purpose.
+/// `None` means that no secret is configured, and `Keyring::OPEN` that it is off on purpose. Both
+/// run unencrypted, but with `None` the router refuses a state that was made with a secret.
 fn keyring(file: Option<PathBuf>, secret: Option<String>) -> Result<Option<Keyring>, CliError> {
     let keyring = match (file, secret) {
         (Some(path), _) if path == Path::new(NONE) => Keyring::OPEN,
@@ -291,6 +294,8 @@ fn check_conflicts(config: &Config) -> Result<(), CliError> {
         let text = "--gateway conflicts with --no-sleeve: traffic between sites uses sleeve";
         return Err(CliError::Usage(text.to_owned()));
     }
+    // Native routing takes frames from the VXLAN device, delivers them through the sleeve port, and
+    // recognizes container traffic by the range.
     if config.native_routing.is_some()
         && !(config.fastpath && config.sleeve && config.range.is_some())
     {

@@ -1,4 +1,4 @@
-//! The command line. `weft launch` runs the router; every other command sends a request to a
+//! The command line. `weft launch` runs the router; most other commands send requests to a
 //! running router.
 //!
 //! Each command has its own module. Results go to stdout. An error is one line on stderr that
@@ -88,7 +88,7 @@ pub fn main() -> ExitCode {
 struct Context<'a> {
     client: Client,
     socket: PathBuf,
-    /// The config file, unless it is the default one.
+    /// The config file that the user has named; `None` means the default one.
     config: Option<PathBuf>,
     json: bool,
     output: &'a mut Output,
@@ -265,6 +265,7 @@ fn explain_usage(
     output: &mut Output,
 ) -> Result<ExitCode, CliError> {
     let mut command = named_command(arguments);
+    // This comes first, because clap takes Weave's `expose -h NAME` for a request for help.
     if let Some(message) = hints::weave::misread_arguments(command.get_name(), arguments) {
         return Err(CliError::Usage(message));
     }

@@ -39,7 +39,7 @@ struct Summary {
     to: String,
     /// The destination peer, or the peer that hosts the destination container.
     peer: String,
-    /// The datapath to the peer; `None` for a local container.
+    /// The datapath to the peer; `None` for a local container, or if none is known to work.
     datapath: Option<Datapath>,
     /// The relays on the path, in order.
     path: Vec<String>,
@@ -156,7 +156,7 @@ fn peer(context: &Context<'_>, name: &str, count: u32) -> Result<Summary, CliErr
                 summary.path = pong.path;
             }
             Ok(_) => return Err(CliError::Unexpected),
-            // This request counts as lost.
+            // The router reports a timeout as `NotNow`, so this request counts as lost.
             Err(error) if error.code == ErrorCode::NotNow => {}
             Err(error) => return Err(error.into()),
         }

@@ -99,7 +99,7 @@ fn settings(weft: &Command) -> String {
     )
 }
 
-/// Returns the table row of a flag; `None` if it is hidden, or no setting.
+/// Returns the table row of a flag; `None` if it is hidden, or is not a key of the config file.
 fn setting_row(arg: &Arg) -> Option<String> {
     let key = arg.get_long().unwrap_or(arg.get_id().as_str());
     if arg.is_hide_set() || CLI_ONLY_FLAGS.contains(&key) {

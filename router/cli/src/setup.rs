@@ -52,8 +52,8 @@ pub(super) use token::command::run as token;
 pub use token::fuzz_token;
 pub(super) use uninstall::run as uninstall;
 
-/// An empty file that says that Docker had no gateway bridge before Weft, so that `weft uninstall`
-/// may remove it.
+/// An empty file that says that Docker had no `docker_gwbridge` before Weft, so that
+/// `weft uninstall` may remove it. Docker creates that network on first use, and never removes it.
 const OWNS_GATEWAY_BRIDGE: &str = "/etc/weft/owns-docker_gwbridge";
 /// The CNI configuration that the DaemonSet installs on its nodes.
 const DAEMONSET_CONFLIST: &str = "/etc/cni/net.d/10-weft.conflist";
@@ -101,8 +101,8 @@ pub(super) fn last_failure(context: &Context<'_>) -> Option<String> {
     Service::new(&host, &context.socket).ok()?.last_failure()
 }
 
-/// Notes a Docker that was installed after `weft init` or `weft join`. The router hears of Docker
-/// only by the plugin.
+/// Reports a Docker that runs without Weft's plugin, as when it was installed after `weft init`.
+/// The router cannot report that, because it learns of Docker only from the plugin.
 pub(super) fn docker_without_plugin(context: &Context<'_>) -> Option<Finding> {
     let host = Host::read(context.config.as_deref())
         .ok()
@@ -115,7 +115,8 @@ pub(super) fn docker_without_plugin(context: &Context<'_>) -> Option<Finding> {
     (!is_running).then(|| Finding::skipped("docker", reason))
 }
 
-/// Checks that the user of the systemd service can read the files that root can.
+/// Checks that the user of the systemd service can read the config file and the secret file.
+/// That `weft launch --check` has read them as root does not prove it.
 pub(super) fn check_service_can_read(config: Option<&Path>) -> Result<(), ConfigError> {
     let Some(host) = Host::read(config).ok().filter(Host::is_default) else {
         return Ok(());
@@ -310,6 +311,8 @@ fn history(
         });
     }
 
+    // The running router or the config file has the settings. Failing both, a surviving secret file
+    // means that only the config file is lost, and the user is trusted to repeat the former flags.
     let are_settings_known = service::is_listening(&context.socket)
         || host.is_configured()
         || (brings_keys && host.secret_file().exists());

@@ -19,6 +19,7 @@ use weft_router::vip::entries;
 const TIMEOUT: Duration = Duration::from_secs(5);
 const INTERVAL: Duration = Duration::from_millis(50);
 
+/// Publishes or removes a port of a VIP. Without an address, lists the published services.
 pub(super) fn publish(context: &mut Context<'_>, arguments: Publish) -> Result<ExitCode, CliError> {
     let Some(VipPort(at, protocol)) = arguments.at else {
         let status = status::get(context)?;
@@ -44,6 +45,7 @@ pub(super) fn publish(context: &mut Context<'_>, arguments: Publish) -> Result<E
             && line.protocol.eq_ignore_ascii_case(protocol.name())
     };
     let shown = port(at, &protocol.name().to_lowercase());
+    // Read before the change, after which a removed port looks like one that was never published.
     let is_unknown = to.is_none() && !status::get(context)?.published.iter().any(is_this_port);
     let submitted =
         cluster_entry::submit(context, &arguments.signing, &[((at, protocol), to.clone())])?;

@@ -35,8 +35,8 @@ use super::{
     sharing::{self, Sharing},
 };
 
-/// Intervals of the periodic check for proactive grants. The short interval applies after a change,
-/// the long one otherwise.
+/// Intervals of the periodic check for proactive grants, which give a peer spare addresses in case
+/// this router fails. The short interval applies after a change, the long one otherwise.
 const SHORT_INTERVAL: Duration = Duration::from_secs(1);
 const LONG_INTERVAL: Duration = Duration::from_secs(30);
 /// The maximum length of a container ID, in bytes.
@@ -270,8 +270,9 @@ impl Allocator {
 
     /// Allocates an address in the subnet `within`, by default the whole range. Returns the address
     /// that `id` already has there, or else the lowest free one outside the
-    /// [static block](crate::static_block). Recently released addresses come after the others, and
-    /// those that a removed host used come after those of all reachable owners.
+    /// [static block](crate::static_block). Recently released addresses come after the others. One
+    /// that a removed host used is chosen only if no reachable owner has another, because that host
+    /// may still be running.
     ///
     /// # Errors
     /// [`IpamError::NotReady`] and [`IpamError::Waiting`] are transient, and the caller should
@@ -435,7 +436,7 @@ impl Allocator {
         }
     }
 
-    /// Says what an open query waits for. The text follows "timed out waiting for".
+    /// Describes what an open query waits for. The text follows "timed out waiting for".
     fn describe_wait(&self, goal: Goal, unreachable: &[PeerName], asked: &[PeerName]) -> String {
         let awaited = Vec::from_iter(self.awaited_in(goal.span()));
         if !awaited.is_empty() {

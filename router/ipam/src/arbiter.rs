@@ -168,6 +168,7 @@ impl Arbiter {
     }
 
     /// Notes whether an address is contested after a change of its leases, and returns its winner.
+    /// `former` is the winner before the change, and only decides whether to log.
     fn arbitrate(&mut self, address: Ipv4Addr, former: Option<PeerName>) -> Option<PeerName> {
         let was_contested = self.contested.contains(&address);
         let claims = self.claims(address).count();
@@ -209,7 +210,8 @@ impl Arbiter {
             .clone()
             .min_by_key(|claim| (!claim.is_reachable(), claim.seniority()))?;
 
-        // The exception to the first rule: a silent lease keeps what another has yielded to it.
+        // The exception to the first rule. A yielded lease does not say which lease beat it, so
+        // take the oldest of the older ones that have not yielded, even if its router is silent.
         let has_won_before = |claim: &Claim<'_>| {
             first.lease.has_yielded
                 && !claim.lease.has_yielded

@@ -108,7 +108,8 @@ impl Election {
         timers.into_iter().flatten()
     }
 
-    /// The members that have the ring that this router needs, each with its cluster.
+    /// The members that have the ring of this router's cluster, each with its cluster ID. A router
+    /// without a cluster accepts any ring.
     pub(super) fn with_ring<'a>(
         &self,
         members: &'a Members,
@@ -190,6 +191,7 @@ impl Election {
     }
 
     /// Proposes a ring shared by the voters that have promised our ballot, once they form a quorum.
+    /// If one of them has accepted a decree in an earlier ballot, Paxos proposes that instead.
     fn fill(
         &mut self,
         ballot: Ballot,
@@ -248,6 +250,8 @@ impl Election {
             return IpamState::Ready;
         }
 
+        // Name a member that does not vote (`Allocator::is_voter`). It is reachable, so the count
+        // alone would not explain the missing quorum.
         let abstainer = members
             .reachable()
             .find(|(_, member)| member.entries.summary.vote.is_none());

@@ -146,6 +146,7 @@ impl Ownership {
             let Some(owner) = members.get(grant.assignment.owner) else {
                 continue;
             };
+            // An admin that publishes the segment as its own is believed without the grantor.
             let is_vouched = owner.is_admin && self.is_confirmed(grant, members);
             if !is_vouched && self.ring.newer_in(grant).is_empty() {
                 self.declaration.merge(&[*grant]);
@@ -176,8 +177,8 @@ impl Ownership {
     }
 
     /// Finds outdated ownership claims in the peers' records, and collects the newer segments for
-    /// publication. A router that was removed while offline gives up its addresses to a member only
-    /// if a majority publishes that.
+    /// publication. A router that was removed while offline believes that its addresses have gone
+    /// to a non-admin only if a majority publishes that (`is_credible`).
     fn update_corrections(&mut self, members: &Members) {
         self.corrections.clear();
         for (name, member) in members.reachable_in(self.cluster) {
@@ -197,6 +198,8 @@ impl Ownership {
         }
     }
 
+    /// Whether more than half of the cluster publishes `part`. This router counts towards the size
+    /// of the cluster, but not as agreeing.
     fn majority_declares(&self, part: &Segment, members: &Members) -> bool {
         let all = members.all_in(self.cluster);
         let agreeing = all.clone().filter(|(_, member)| member.publishes(part));
@@ -289,7 +292,7 @@ impl Ownership {
 
     /// Updates the reminders. A segment becomes one as soon as no record lists it, because the
     /// routers that still remember it may lose their state next. It stays one until its owner
-    /// confirms it.
+    /// publishes it.
     pub(super) fn update_reminders(&mut self, members: &Members) {
         let is_listed = |segment: &Segment| {
             members

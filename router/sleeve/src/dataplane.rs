@@ -231,6 +231,7 @@ impl Dataplane {
         if session.paths.is_inter_site()
             && matches!(Chunks::new(data.chunks).next(), Some(Ok(Chunk::Frame(..))))
         {
+            // The first relay of the return path is the one that delivered the datagram.
             let hop = data.arrival.back.relays().first().unwrap_or(&data.peer);
             self.count_received(*hop, data.arrival.from, data.length);
         }
@@ -271,7 +272,8 @@ impl Dataplane {
         }
     }
 
-    /// Sends a copy of the frame to each peer in the flood set.
+    /// Sends a copy of the frame to each peer in the flood set, except those whose announced
+    /// multicast groups exclude it.
     fn flood(&mut self, frame: Frame<'_>) {
         self.counters.flooded.add(frame.bytes.len());
         let group = groups::stream_group(frame.bytes);
@@ -343,7 +345,8 @@ impl Dataplane {
     pub fn handle_command(&mut self, command: Command, now: Instant) {
         self.batch.now = now;
         match command {
-            // `change_paths` would create a session, for which these two have no use.
+            // Without a session there is no path to ping or to stop using, and `change_paths` would
+            // create an empty one.
             Command::Ping { peer } | Command::Use { peer, path: None }
                 if !self.sessions.contains_key(&peer) => {}
             Command::Measure {

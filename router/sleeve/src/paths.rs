@@ -48,6 +48,7 @@ pub(crate) struct MeasuredPaths {
     wanted: Vec<Path>,
     /// The index in `all` of the path that the control plane has selected for frames.
     used_at: Option<usize>,
+    /// The number of the newest path. Acks name a path by number, since indices in `all` shift.
     next_number: u8,
     lanes: Lanes,
     /// Until when the first MTU and lane probes wait, unless traffic needs them. A starting router
@@ -58,7 +59,8 @@ pub(crate) struct MeasuredPaths {
     ping_pending: bool,
     /// All frames on the direct path to a gateway of another site, including relayed ones.
     pub link_traffic: Traffic,
-    /// The last [`Control::Share`] from the peer, and when it arrived.
+    /// This gateway's share of the peer's downlink in thousandths ([`Control::Share`]), and when it
+    /// arrived.
     pub share: Option<(u16, Instant)>,
 }
 

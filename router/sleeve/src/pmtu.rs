@@ -40,13 +40,13 @@ const CHECK: Duration = Duration::from_secs(60);
 /// The interval between path MTU checks while large datagrams are being sent. It is short enough to
 /// detect a reduced MTU before TCP's fourth retransmission, 3 s after the first loss.
 const BUSY_CHECK: Duration = Duration::from_secs(1);
-/// Traffic earns *credit* in bytes, and a check at that interval costs this many times the size of
+/// Traffic earns *credit* in bytes, and a check at `BUSY_CHECK` costs this many times the size of
 /// its probe. That bounds the overhead of probing.
 const TRAFFIC_PER_CHECK: usize = 8;
 /// The maximum credit, in checks. Some must be saved up, because after an MTU reduction TCP sends
 /// only retransmissions, which earn too little.
 const SAVED_CHECKS: usize = 4;
-/// The bytes per second that checks take on a path with less traffic.
+/// The bytes per second that checks may take on a path whose traffic earns too little credit.
 const SPARSE_RATE: u32 = 200;
 /// The maximum number of probes per round.
 const WIDTH: usize = LADDER.len() + 1;
@@ -221,6 +221,7 @@ impl PathMtu {
 
     /// Handles `EMSGSIZE`: an IP packet of `size` bytes exceeded the interface MTU.
     pub(crate) fn handle_too_large(&mut self, size: u16, now: Instant) {
+        // Probes exceed the path MTU on purpose, and their failure only bounds the search.
         if size <= self.usable {
             self.shrink(now);
         }
@@ -234,6 +235,7 @@ impl PathMtu {
     /// Checks all sizes again after a brief outage, which may have made working sizes appear too
     /// large.
     pub(crate) fn recheck(&mut self, now: Instant) {
+        // This abandons the current round: `timeout` starts a check only from `Settled`.
         self.phase = Phase::Settled;
         self.full_check_at = Some(now);
         self.next = Some(now);
@@ -266,6 +268,7 @@ impl PathMtu {
         self.phase = Phase::Checking;
         self.credit = self.credit.saturating_sub(self.check_cost());
         let usable = self.usable;
+        // The current size must be confirmed again: `end_round` shrinks if `low` stays below it.
         self.low = FLOOR;
         self.high = if is_full_check { u16::MAX } else { usable + 1 };
         let above = LADDER

@@ -18,7 +18,7 @@ pub(super) const UDP: u8 = 5;
 const ECN: u8 = 0x80;
 
 /// The most segments in one frame: 64 kB at Linux's smallest MSS, 48 bytes. The sender chooses the
-/// segment size.
+/// segment size, so without a limit one frame could become a packet for every byte.
 const SEGMENTS: usize = 1366;
 
 /// The TCP flags FIN and PSH, and CWR.
@@ -53,8 +53,8 @@ pub(crate) fn finish(
     Ok(())
 }
 
-/// Builds TCP segments from the byte ranges `have` of an incomplete GSO frame, and passes each to
-/// `take`.
+/// Builds TCP segments from the bytes of a GSO frame that have arrived, and passes each to `take`,
+/// so that TCP retransmits only the gaps. `have` lists these bytes as sorted ranges `(start, end)`.
 ///
 /// # Errors
 /// If the frame is not TCP or does not match `vnet`.
@@ -124,6 +124,7 @@ impl<'a> Segments<'a> {
         let version = frame.get(network).ok_or(Unfinishable)? >> 4;
         let ipv6 = version == 6;
         let udp = kind == UDP;
+        // The length of the transport header. TCP's is its Data Offset, in 32-bit words.
         let length = if udp {
             8
         } else {

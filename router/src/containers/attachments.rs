@@ -87,7 +87,8 @@ pub struct Attachment {
     pub addresses: Vec<Ipv4Net>,
     /// When the addresses were leased.
     pub since: Timestamp,
-    /// The container's DNS names, including the namespace if it has one.
+    /// The container's DNS names. They include its Weft namespace, such as a Compose project, if it
+    /// has one. That is unrelated to `netns`.
     pub names: Names,
     /// The labels that policies select on.
     pub labels: ContainerLabels,
@@ -185,7 +186,7 @@ impl Attachment {
     }
 
     /// Whether a link with this attachment's id belongs to another container, which has reused the
-    /// id.
+    /// id: the link has another address or a later lease. A missing value proves nothing.
     pub(super) fn is_replaced_by(&self, link: &AttachedLink) -> bool {
         let first = self.addresses.first().map(Ipv4Net::addr);
         link.address.is_some_and(|address| Some(address) != first)
@@ -207,7 +208,7 @@ impl Attachment {
     }
 
     /// Whether the container should have a default route but has none, because it was attached
-    /// before this host had a gateway address.
+    /// before this host was a gateway, or its gateway address was given up as a duplicate.
     pub(crate) fn lacks_default_route(&self) -> bool {
         self.default_route && self.pod.is_none() && !self.has_gateway
     }

@@ -263,6 +263,7 @@ fn unprotected_address(
 ) -> Option<Problem> {
     let address = container.addresses.first()?.addr();
     let mut pools = pools.iter().filter_map(|pool| pool.parse::<Ipv4Net>().ok());
+    // IPAM allocates from the static block only for a pool that lies wholly inside it.
     let pool = pools
         .find(|pool| pool.contains(&address) && block.is_none_or(|block| block.contains(pool)));
     let remedy = match (block.filter(|block| !block.contains(&address)), pool) {

@@ -105,6 +105,7 @@ fn foreign_aliases(container: &Named, index: &NameIndex) -> impl Iterator<Item =
 fn shown(container: &Named) -> String {
     let mut names = best_name_first(&container.names);
     names.retain(|full| container.is_called(split_name(full).0));
+    // The names are sorted shortest first, and `max_by_key` returns the last of equals.
     let chosen = names
         .iter()
         .map(|full| split_name(full).0)
@@ -196,7 +197,8 @@ impl Query<'_> {
         )
     }
 
-    /// Reports a client that gets a container of another namespace than it means.
+    /// Reports that Docker's answer includes a container outside the namespace from which the
+    /// router would answer some client.
     fn other_project(&self) -> Option<Problem> {
         let Self { name, network, .. } = self;
         let (meant, other) = self.expected().find_map(|expected| {
@@ -238,6 +240,7 @@ impl Query<'_> {
             )
         };
         let failed = self.answer.iter().copied().find(has_failed)?;
+        // `clients` includes the replicas themselves.
         let has_other_clients = self.clients.len() > self.answer.len();
         if !has_other_clients {
             return None;

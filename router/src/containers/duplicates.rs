@@ -177,6 +177,7 @@ impl Containers {
             ),
         };
         let text = format!("duplicate address {address}: {winner} keeps it, and {outcome}");
+        // A bridge takes a new address by itself. Until then, `duplicate_problems` adds an error.
         if is_lost_here && *settlement != Settlement::Replaced {
             Problem::error(Code::DuplicateAddress, address, text, remedy)
         } else {
@@ -281,6 +282,8 @@ fn is_rival(claim: &Claim<'_>, winner: &Claim<'_>, network: &Network) -> bool {
     !is_former_identity
 }
 
+/// Says what becomes of the losing lease. An unreachable host may still use the address, unless its
+/// last record says that it has yielded.
 fn settlement(loser: Claim<'_>) -> Settlement {
     match loser.lease.lessee {
         _ if !loser.is_reachable() && !loser.lease.has_yielded => Settlement::Unreachable,

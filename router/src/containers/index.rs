@@ -284,6 +284,7 @@ impl Directory for NameIndex {
 /// Returns the DNS name of an exposed host, which is the first label of its nickname.
 fn exposed_host(peer: PeerName, network: &Network) -> Option<Named> {
     let bridge = network.bridge(peer).filter(|bridge| bridge.is_exposed)?;
+    // `Mesh::record` returns only the records of other routers.
     let record = network
         .mesh
         .record(peer)
@@ -335,6 +336,7 @@ fn hashes(peer: PeerName, network: &Network) -> BTreeMap<MacAddr, u64> {
         return BTreeMap::new();
     };
     let seed = key(site(peer, network));
+    // `macs` omits a MAC address that another host has won, and `include` adds none.
     let mut hashes = network.macs(peer).map(|mac| (mac, seed)).collect();
     include::<Endpoint>(entries, &mut hashes);
     include::<Container>(entries, &mut hashes);

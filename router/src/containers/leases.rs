@@ -30,12 +30,12 @@ const ID_BUDGET: usize = 256 << 10;
 /// partition heals, the winner's record may be stale for a gossip round.
 const CONFIRMED_AFTER: Duration = Duration::from_secs(2);
 
-/// How long to wait instead if the winner's record is outdated. Anti-entropy has several rounds to
-/// refresh it.
+/// How long to wait instead if the winner's record still claims a part of the ring that has passed
+/// to another router. Anti-entropy then has several rounds to refresh that record.
 const CONFIRMED_AFTER_IF_OUTDATED: Duration = Duration::from_secs(30);
 
 /// How long a bridge address stays listed after it was given up, so that the winner learns of the
-/// duplicate too.
+/// duplicate too. It is also the pause between attempts to replace it while the range is full.
 const RETIRED_FOR: Duration = Duration::from_secs(10);
 
 /// Converts the monotonic time to the Unix time, with which leases are dated.
@@ -166,6 +166,7 @@ impl Containers {
         let network = &peers.network;
         let mut has_changed = false;
         let was_losing = std::mem::take(&mut self.losing);
+        // An address stays contested while a lease of it has yielded, even if the rival is gone.
         for address in network.arbiter().contested() {
             let Some(lease) = self.host.listed.get_mut(&address) else {
                 continue;
@@ -228,6 +229,7 @@ impl Containers {
             let Some(first) = attachment.addresses.first() else {
                 continue;
             };
+            // The gateway is not stored, so this repeats the choice of `AttachRequest::link`.
             if self.host.address_in(*first).or(self.host.gateway()) == Some(address) {
                 attachment.has_gateway = false;
                 attachment.has_lost_gateway = true;
@@ -255,6 +257,7 @@ impl Containers {
         if self.retry_replacement_at.is_some_and(|at| now < at) {
             return false;
         }
+        // This fails if IPAM is off, or if this router is a clone of another.
         let Ok(allocator) = addresses.allocator() else {
             return false;
         };
@@ -277,6 +280,7 @@ impl Containers {
 
         tracing::warn!(lost = %lost.addr(), %address, "the bridge has a new address");
         self.host.to_replace.pop();
+        // If the bridge has another address in the subnet, `allocate` has returned that one.
         if !self.host.has(address.into()) {
             self.host
                 .exposed

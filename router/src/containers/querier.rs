@@ -28,7 +28,7 @@ const FIRST_INTERVAL: Duration = Duration::from_secs(1);
 const QUERY_INTERVAL: Duration = Duration::from_secs(60);
 /// How long to wait for the answers to two queries that are [`FIRST_INTERVAL`] apart.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Two query intervals, and the ten seconds within which IGMPv1 answers.
+/// Two query intervals, the ten seconds within which IGMPv1 answers, and five to spare.
 const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(135);
 /// A member repeats its join within ten seconds (RFC 2236, section 8.10). A report after a longer
 /// pause must therefore be the answer to a query.
@@ -167,6 +167,8 @@ impl Port {
     fn join(&mut self, group: IpAddr, interest: Interest, now: Instant) {
         let fits = self.groups.len() < GROUP_LIMIT || self.groups.contains_key(&group);
         let group = if fits { group } else { ALL_ROUTERS };
+        // Before IGMPv3 and MLDv2, an answer looks like a join, so only its timing tells. After a
+        // leave, it may be a new join.
         let has_answered = self.groups.get(&group).is_some_and(|before| {
             before.is_confirmed
                 || (before.leaves_at.is_none() && now > before.heard_at + REPEAT_TIMEOUT)

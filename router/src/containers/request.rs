@@ -12,7 +12,7 @@ use super::names::{self, Names};
 use super::{HostState, NAME_SERVER, join, published};
 use crate::config::Settings;
 
-/// The maximum length of a pod's namespace and of its name, as in Kubernetes.
+/// The maximum length of a pod's name in Kubernetes. Here it also bounds the namespace.
 const NAME_LIMIT: usize = 253;
 
 /// A route's destination network and optional gateway.
@@ -33,7 +33,7 @@ pub(crate) struct AttachRequest {
     pub(super) mac: Option<MacAddr>,
     /// Whether the containers of this host need access to external networks.
     pub(super) outward: bool,
-    /// Whether the caller is a CNI runtime.
+    /// Whether the call is a CNI ADD, which the Docker and Podman plugins send too.
     is_cni: bool,
     /// The routes that the runtime requests, and the gateway for routes that do not specify one.
     routes: Vec<Route>,
@@ -182,6 +182,7 @@ impl AttachRequest {
             // needs no route to the DNS server, which it reaches through its gateway.
             let is_on_link =
                 |via: &Ipv4Addr| attachment.addresses.iter().any(|net| net.contains(via));
+            // A gateway outside the pod's subnets is left out, which makes its routes on-link.
             let default_gateway = self.gateway.or(host_address).filter(is_on_link);
             for &(net, gateway) in &self.routes {
                 let gateway = gateway.or(default_gateway);
@@ -263,8 +264,8 @@ fn cni_route((net, via): &ContainerRoute) -> CniRoute {
     }
 }
 
-/// Validates a pod's bridge, MTU and published ports. A pod name that is invalid in Kubernetes is
-/// dropped.
+/// Validates a pod's bridge, MTU and published ports. A pod name with an empty or overlong part is
+/// dropped. `largest` is the cluster's MTU: a pod that asks for it keeps no MTU of its own.
 fn checked_options(add: &CniAdd, largest: u32, settings: &Settings) -> Result<Pod, ApiError> {
     let kernel = &settings.kernel;
     let own = kernel.bridge.as_str();

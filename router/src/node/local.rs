@@ -186,8 +186,8 @@ impl LocalHost {
         Ok(link)
     }
 
-    /// Enables external access for VIPs, unless already done. Unlike `weft expose`, it does not
-    /// open the host to connections from containers.
+    /// Makes this host its containers' gateway to external networks (not a site's gateway), which
+    /// VIPs need. Unlike `weft expose`, it does not open the host to connections from containers.
     fn become_gateway(
         &mut self,
         addresses: &mut Addresses,
@@ -292,6 +292,7 @@ impl LocalHost {
             &mut peers.addresses,
             now,
         );
+        // The peers keep our former records for as long as our record says that we are recovering.
         if mesh.is_recovering() {
             mesh.set_recovering(self.containers.lacks_names(), now);
         }
@@ -323,6 +324,7 @@ impl LocalHost {
         outputs: &mut VecDeque<Output>,
         now: Instant,
     ) -> bool {
+        // A host owns no VIP until it knows the cluster's policies, even if there are none.
         self.vips
             .set_has_policies(self.policies.known_hash().is_some());
         let has_changed = self
@@ -431,6 +433,7 @@ impl LocalHost {
         if let Some(previous) = self.vips.update_plan(&context) {
             let plan = self.vips.plan();
             self.policies.set_exemptions(&plan.exemptions);
+            // `has_egress_users` also decides `rp_filter`, which an update of backends leaves out.
             if plan.has_egress_users == previous.has_egress_users
                 && plan.kernel.has_same_vips(&previous.kernel)
             {

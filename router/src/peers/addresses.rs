@@ -191,6 +191,7 @@ impl Addresses {
         let Some(allocator) = &mut self.allocator else {
             return;
         };
+        // A peer without a record may have just departed, and a departed one may have come back.
         let affects_departures = changed
             .iter()
             .any(|peer| network.mesh.record(*peer).is_none() || allocator.has_departed(*peer));
@@ -264,6 +265,7 @@ impl Addresses {
 
     /// Publishes the record entries captured by `begin_saving`, now that they are on disk.
     pub(crate) fn end_saving(&mut self, mesh: &mut Mesh, now: Instant) {
+        // `has_unpublished` stays set: the allocator may have changed during the write.
         if let Some(entries) = self.being_saved.take() {
             self.publish(entries, mesh, now);
         }

@@ -143,6 +143,7 @@ impl Datapaths {
         }
         self.outputs
             .extend(profile_commands(name, &before, &peer.profile));
+        // The data plane learns this flag from `Command::Measure`.
         if before.other_site != peer.profile.other_site {
             self.outputs.extend(peer.measure());
         }

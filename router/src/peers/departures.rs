@@ -54,6 +54,7 @@ impl Peers {
         }
         let mesh = &self.network.mesh;
         let members = self.members();
+        // The ring has no nicknames, so an owner without a record goes by its peer name.
         let owners = self
             .addresses
             .owners()
@@ -267,9 +268,9 @@ impl Peers {
         })
     }
 
-    /// Removes each peer in `names` that a majority has lost. On the first attempt (`is_first`),
-    /// also starts a liveness check of each peer, because a very recent failure may not have been
-    /// detected yet.
+    /// Removes each peer in `names` that a majority has lost, and succeeds if there was at least
+    /// one. On the first attempt (`is_first`), also starts a liveness check of each peer, because a
+    /// very recent failure may not have been detected yet.
     pub(crate) fn remove_if_lost(
         &mut self,
         names: &[String],
@@ -369,6 +370,7 @@ impl Peers {
             .owners()
             .any(|owner| owner == self.settings.me);
         let mesh = &mut self.network.mesh;
+        // A clone has nothing to pass on: its addresses belong to the original.
         if !is_owner
             || others.is_empty()
             || mesh.is_refused_as_clone()

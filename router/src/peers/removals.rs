@@ -5,6 +5,9 @@
 //! removal needs explicit votes. A router proposes a removal by publishing a [`RemovalVote`], and
 //! every other router that has lost the peer publishes its own for as long as the proposal stands.
 //! The rule is the same for `weft peer remove`, Kubernetes and `--remove-after`.
+//!
+//! A host sets `--remove-after` for itself, in its record. The others propose its removal once it
+//! has been unreachable for that long.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -14,8 +17,8 @@ use weft_ipam::Allocator;
 
 use super::entries::{RemovalVote, RemoveAfter};
 
-/// How often the votes are renewed while any proposal stands. A requested proposal ends after this
-/// time, unless the call is retried.
+/// How often the votes are re-evaluated while any proposal stands. A requested proposal ends after
+/// this time, unless the call is retried.
 const VOTE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The routers among which a removal needs a majority: all that have not departed, including the
@@ -135,6 +138,7 @@ impl Removals {
             .iter()
             .flat_map(|(by, all)| all.iter().map(|proposal| (*proposal, *by)));
         let mut votes = BTreeMap::new();
+        // There is one vote per peer. Ours come first, so it is a proposal if we have made one.
         for ((peer, silence), proposer) in ours.chain(theirs) {
             if has_lost(mesh, peer, silence, now) && mesh.may_be_removed(peer, proposer, now) {
                 let is_proposal = proposer == me;

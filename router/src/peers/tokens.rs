@@ -178,7 +178,8 @@ impl Peers {
         Ok(Response::Joined { authorized })
     }
 
-    /// Presents the keys of a token to the mesh. Returns whether the router is authorized.
+    /// Presents the keys of a token to the mesh. Returns false while the admission is pending; a
+    /// refusal is an error.
     fn present(&mut self, keys: &[Sensitive], now: Instant) -> Result<bool, Failure> {
         let decode = |key: &Sensitive| TokenKey::from_wire(hex::decode(&key.0).ok()?).ok();
         let keys: Vec<TokenKey> = keys.iter().map_while(decode).collect();
@@ -228,6 +229,7 @@ fn listed(view: TokenView) -> ListedToken {
         is_expired,
         hosts,
     } = view;
+    // A used-up token is closed too, so the order matters.
     let state = if is_used_up {
         TokenState::Used
     } else if is_closed {

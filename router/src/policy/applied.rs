@@ -4,9 +4,9 @@
 //! in part. The version before it stays in force. If there is none, the containers that the entry
 //! could select get no permit.
 //!
-//! The unreadable version may have taken over containers from another policy. So they stay isolated
-//! if that policy is removed or selects fewer, until every entry that could select them is
-//! readable.
+//! A container is *isolated* if a policy selects it, so that its traffic is denied by default. An
+//! unreadable policy may be meant to replace another. So if that other one is removed or narrowed,
+//! its containers stay isolated until every entry that could select them is readable.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -369,6 +369,7 @@ fn readable(id: &str, policy: &AppliedPolicy) -> Result<Object, ApiError> {
 fn parse(id: &str, policy: &AppliedPolicy) -> Result<Object, ApiError> {
     let mut object: Object = serde_json::from_str(&policy.0)
         .map_err(|error| ApiError::usage(format!("{id}: {error}")))?;
+    // '/' ends the namespace in an ID, and ':' marks generated names such as `removed:NAME`.
     if object.kind != Kind::NetworkPolicy
         || !(object.namespace.is_empty() || is_namespace(&object.namespace))
         || object.name.contains(['/', ':'])

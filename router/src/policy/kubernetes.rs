@@ -181,6 +181,7 @@ impl Kubernetes {
                 .split_once('/')
                 .is_none_or(|(namespace, _)| namespace == pod.namespace)
         };
+        // If one may apply, `weft-kube` must have listed the pod, because only it has the labels.
         !all.policies.iter().any(concerns) || all.endpoints.iter().any(|one| one.name == full_name)
     }
 

@@ -67,7 +67,8 @@ pub(super) struct Closed {
 }
 
 impl Resolved {
-    /// Logs a new verdict about a container, unless it is the one in force.
+    /// Logs that a permit is granted (`wait` is `None`) or withheld, if that differs from `self`,
+    /// the result of the previous update.
     pub(super) fn log_permit(
         &self,
         container: &LocalContainer,
@@ -221,8 +222,8 @@ impl Resolved {
         self.outcome(connection, connection.evaluate(&self.policies))
     }
 
-    /// Computes the verdict of the server's host alone, for a packet whose client has dialled
-    /// another address.
+    /// Computes the verdict of the server's host alone, for a packet after DNAT. The client's
+    /// egress rules saw the original destination, so the caller evaluates them separately.
     pub(crate) fn evaluate_ingress(&self, connection: Connection) -> Outcome {
         self.outcome(
             connection,

@@ -88,8 +88,9 @@ impl Routes {
         ))
     }
 
-    /// Reports a namespace that was attached before the first route. The router may not be able to
-    /// enter it again.
+    /// Reports a container that has no default route because it was attached before the first
+    /// subnet route. The router may be unable to enter its network namespace again to add one. A
+    /// lost gateway is reported as a problem of its own.
     fn unrouted(&self, container: &Attachment) -> Option<Problem> {
         if self.plan.routes.is_empty()
             || !container.lacks_default_route()

@@ -142,7 +142,8 @@ impl Overview<'_> {
             ),
         };
 
-        // A peer with another range may have the cluster, so nothing else is suggested.
+        // A peer with another range may belong to the cluster that this host should join, so
+        // nothing else is suggested.
         if let Some((peer, range)) = self.other_range() {
             let setting = self.settings.host.setting("range");
             let advice = format!("give {setting} the value that {peer} has, {range}");
@@ -265,7 +266,7 @@ impl Overview<'_> {
         Some(Problem::warning(Code::AddressesStranded, names, text, advice).about(awaited))
     }
 
-    /// Reports unreachable owners, if they own most of the range or no free address is left.
+    /// Reports unreachable owners, if they own at least half the range or no address is free.
     fn held_by_silent_owners(&self, allocator: &Allocator) -> Option<Problem> {
         let range = self.settings.range?;
         let silent = self.silent_owners(allocator);
@@ -275,7 +276,7 @@ impl Overview<'_> {
             .filter(|(owner, _)| silent.contains(owner))
             .map(|(_, count)| count)
             .sum();
-        // A single unreachable host has a problem of its own, which says enough.
+        // A single unreachable host is already reported as such.
         let in_site = silent
             .iter()
             .filter(|peer| !self.network.is_in_other_site(**peer))

@@ -218,7 +218,7 @@ impl VipController {
         }
     }
 
-    /// Whether the plan has another owner for a VIP than its election.
+    /// Whether the elected owner of a VIP differs from the one in the current plan.
     fn has_moved(&self, address: IpAddr, network: &Network) -> bool {
         let DesiredVips { owned, egress, .. } = &self.plan.kernel;
         let is_owner = self

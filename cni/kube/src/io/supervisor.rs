@@ -88,7 +88,8 @@ pub(crate) struct Supervisor {
     deadline: Option<Instant>,
     /// `None` once the router has passed.
     trial: Option<Trial>,
-    /// How often the router has exited with a failure in this container.
+    /// How often the router has exited with a failure in this container. The router gets it in
+    /// `WEFT_POD_CRASHES`, and exports it as a metric.
     crashes: u64,
     /// The number of runs in a row that were shorter than [`SHORT_RUN`].
     short_runs: u32,
@@ -101,7 +102,7 @@ impl Supervisor {
         socket: PathBuf,
         terminated: Signal,
     ) -> Result<Self> {
-        // An earlier container of this pod may have left its link.
+        // An earlier container of this pod may have left its symlink to the router's socket.
         pod.unlink_router()?;
         Ok(Self {
             probe: Probe::serve(&pod.probe_socket())?,
@@ -136,7 +137,8 @@ impl Supervisor {
                 lock = self.handover.acquire(role, &self.pod) => lock?,
                 _ = self.terminated.recv() => return Ok(()),
             };
-            // The other pod has saved its own settings, which may be why it failed.
+            // The node has come back from another pod. That pod has overwritten the saved settings,
+            // and its settings may be why it failed.
             if let Some(own) = &own_settings
                 && let Err(error) = self.launcher.files.restore(own)
             {
@@ -165,8 +167,8 @@ impl Supervisor {
         Role::Standby
     }
 
-    /// Makes this pod unready. It does not ask for the node again, because each attempt may
-    /// interrupt the node's traffic.
+    /// Makes this pod unready. It takes the node again only if no other pod is left, because each
+    /// attempt may interrupt the node's traffic.
     fn give_up(&self, reason: &str) -> Role {
         let text = format!(
             "this pod has given the node back: {reason}; roll back, or delete this pod to try again"
@@ -254,6 +256,8 @@ impl Supervisor {
         }
     }
 
+    /// Saves the baseline for the next pod's trial. A silent router leaves an empty one: without
+    /// any, the next router would pass as soon as it works.
     async fn save_predecessor(&self) {
         let predecessor = match self.status().await {
             Ok(status) => Predecessor::from(&status),
@@ -283,7 +287,7 @@ impl Supervisor {
     }
 
     /// Asks the router for its health. Returns a verdict while it is on trial, and otherwise
-    /// updates the probe.
+    /// updates the readiness probe. The answer lists why the router is not ready (`obstacles`).
     async fn check(&mut self, run: &mut Run) -> Result<Option<Verdict>> {
         let answer = timeout(TIMEOUT, self.router.call(Request::Health)).await;
         let Ok(Ok(Response::Done(obstacles))) = answer else {

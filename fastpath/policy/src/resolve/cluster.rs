@@ -153,6 +153,7 @@ fn read(reader: &mut Reader<'_, '_>) -> (u32, Policy) {
     if !known_tier {
         reader.problem(format!("tier: unknown tier {}", spec.tier));
     }
+    // A missing priority is `Some(None)`: it also counts as 0, but is not invalid.
     let priority = reader.part::<Option<u32>>("priority", &spec.priority);
     let subject = reader.part::<ClusterPeer>("subject", &spec.subject);
     let subject = subject.and_then(|subject| selected_pods(reader, &subject));
@@ -193,7 +194,8 @@ fn cluster_rules(
     if rules.is_empty() { None } else { Some(rules) }
 }
 
-/// Returns the rule that takes the place of an invalid one.
+/// Returns the rule that takes the place of an invalid one. Empty `peers` match nothing, whereas
+/// `None` matches everything.
 fn fail_closed(invalid: &Value) -> Rule {
     if invalid["action"] != "Accept" {
         return DENY_ALL;
@@ -248,6 +250,7 @@ fn cluster_rule(
     }
 
     let peers = cluster_peers(reader, &others, rule.action);
+    // `None` is any port. A named port that no pod defines must give an empty list instead.
     let mut ports: Option<Vec<Ports>> = None;
     for protocol in &rule.protocols {
         let ranges = cluster_ports(reader, protocol);

@@ -14,7 +14,8 @@ use super::{Flow, Purpose, protocol};
 use crate::names::{BridgeName, GROUP};
 
 /// The match conditions of the suggested accept rule, which allow no more traffic than the flow
-/// needs.
+/// needs. The commands for ufw and firewalld are broader: they omit the conntrack conditions, and
+/// firewalld's trusts the whole bridge.
 struct AcceptRule<'a> {
     /// The bridge to match, or `None` for traffic between routers.
     bridge: Option<&'a BridgeName>,
@@ -68,7 +69,8 @@ pub(super) fn commands(
 
 /// Returns the commands that let firewalld forward to the bridge. Only a reload loads a policy.
 fn firewalld_policy(bridge: &BridgeName) -> Vec<Command> {
-    // The package has this zone and this policy, and firewalld refuses to create them twice.
+    // Weft's package installs this zone and this policy for the default bridge, and firewalld
+    // refuses to create them twice.
     let create = |kind, name: &str| {
         format!(
             "firewall-cmd --permanent --info-{kind}={name} || firewall-cmd --permanent \
@@ -128,6 +130,7 @@ impl<'a> AcceptRule<'a> {
                 ..all
             },
             (Purpose::Dns, Hook::Input) => Self { port, ..all },
+            // The host opens this flow, so only the container's replies come in.
             (Purpose::Host, Hook::Input) => Self {
                 only_replies: true,
                 ..all
@@ -220,8 +223,8 @@ impl<'a> AcceptRule<'a> {
                 format!("--change-interface={bridge}"),
             ]);
         } else {
-            // The packet's zone need not be the default one. Its other chains add a suffix, so they
-            // sort later.
+            // The packet's zone need not be the default one, so read it from the chain
+            // `filter_IN_<zone>`. The zone's other chains add a suffix, so they sort later.
             let mut zones = visited
                 .iter()
                 .filter_map(|chain| chain.strip_prefix("filter_IN_"));

@@ -67,8 +67,8 @@ impl ConntrackCleaner {
             .is_some_and(|kernel| kernel.others_translate(own_table).unwrap_or(true))
     }
 
-    /// Records changes to the nftables table for published ports, so that the next cleanup takes
-    /// them into account.
+    /// Records additions to the nftables table for published ports. NAT rules see only the first
+    /// packet of a flow, so an older conntrack entry would keep bypassing a new rule.
     pub(super) fn table_changed(&mut self, changes: &[TableChange]) {
         self.rewritten |= changes.iter().any(|change| {
             !matches!(
@@ -147,7 +147,8 @@ impl ConntrackCleaner {
             {
                 return true;
             }
-            // Without its entry, a reply of this host would count as a connection of its own.
+            // Flows to this host keep their entries. Otherwise conntrack would take the host's next
+            // reply for the start of an outbound connection.
             lacked_rules && routes.predates_table(flow) && !host.contains(&flow.server.ip())
         };
 

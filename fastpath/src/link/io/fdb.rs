@@ -48,7 +48,7 @@ pub struct Dump(oneshot::Receiver<Result<Fdb, Error>>);
 
 impl Dump {
     /// Waits for the entries. Those that changed during the dump may be missing or outdated.
-    /// Cancel-safe, but a dump has only one result.
+    /// Cancel-safe, but must not be called again once it has returned.
     ///
     /// # Errors
     /// Fails if a netlink request fails.
@@ -506,6 +506,7 @@ fn row(message: &NeighbourMessage, vxlan_port: u16) -> Option<Row> {
     let of_device = message.header.flags.contains(NeighbourFlags::Own);
     let state = u16::from(message.header.state);
     let is = |other: NeighbourState| state & u16::from(other) != 0;
+    // "Permanent" means a local address in the bridge FDB, but a static entry in the VXLAN FDB.
     if !of_device && is(NeighbourState::Permanent) {
         return None;
     }

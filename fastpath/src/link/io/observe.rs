@@ -51,7 +51,7 @@ pub(crate) struct Seen {
     pub(crate) namespace: Option<i32>,
     /// Whether the interface has carrier (`IFF_LOWER_UP`).
     pub(crate) carrier: bool,
-    /// When the address of a container link was leased, according to the alias.
+    /// When the container's address was leased, as saved in its host veth's `IFLA_IFALIAS`.
     pub(crate) leased_at: Option<u64>,
 }
 
@@ -294,6 +294,7 @@ fn link_of(message: &LinkMessage, names: &BTreeMap<u32, String>) -> Link {
     let kind = match kind_of(message) {
         Some(InfoKind::Bridge) => Kind::Bridge,
         Some(InfoKind::Veth) => {
+            // An ifindex of another namespace could match an unrelated interface in `names`.
             let here = other_end.below.filter(|_| other_end.namespace.is_none());
             Kind::Veth {
                 peer: here.and_then(|index| names.get(&index).cloned()),

@@ -49,8 +49,8 @@ pub(super) struct GatewayPorts {
 }
 
 impl GatewayPorts {
-    /// Pins the new ports whose peers are in the namespaces `ours`. Returns whether another update
-    /// is needed soon.
+    /// Pins the new ports whose veth peers are in the namespaces `ours`. Returns whether another
+    /// update is needed soon: a port could not be pinned yet, or `FOREIGN_AFTER` is still running.
     pub(super) async fn update(
         &mut self,
         kernel: &Kernel,
@@ -110,7 +110,7 @@ impl GatewayPorts {
         self.foreign = Some(foreign);
     }
 
-    /// Reads the addresses of a port's peer.
+    /// Reads the addresses of the container's end of a port. `None` if it has no usable ones yet.
     async fn read(&self, kernel: &Kernel, port: &Seen) -> Result<Option<Pin>, Error> {
         let Seen {
             below: Some(index),
@@ -143,7 +143,8 @@ impl GatewayPorts {
         Ok(mac.map(|mac| Pin { mac, addresses }))
     }
 
-    /// Whether no older port has one of these addresses.
+    /// Whether no older port has one of these addresses. The first pin wins, so that a container
+    /// cannot claim the MAC or IP address of another.
     fn is_free(&self, pin: &Pin) -> bool {
         self.pins
             .values()

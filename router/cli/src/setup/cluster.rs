@@ -89,6 +89,7 @@ pub(super) fn found(context: &Context<'_>, plan: &Plan) -> Result<Answer, CliErr
         call(context, &Request::Found { force: true })?;
     }
     if await_start(context)?.cluster_id.is_none() {
+        // Bootstrapping the IPAM ring runs the election that founds a cluster.
         let prime = Request::Prime {
             timeout_ms: ELECTION_TIMEOUT_MS,
         };
@@ -151,6 +152,7 @@ fn await_admin(context: &Context<'_>, token: &JoinToken) -> Result<(), CliError>
         hints: Vec::new(),
     };
     loop {
+        // `Join` can be repeated, so it also serves as the poll.
         let is_pending = context.call(&request)? == Response::Joined { authorized: false };
         if !is_pending || clock::now() >= deadline || lacks_admin(&status(context)?) {
             return Ok(());
@@ -159,6 +161,8 @@ fn await_admin(context: &Context<'_>, token: &JoinToken) -> Result<(), CliError>
     }
 }
 
+/// Whether no admin can authorize the router now. `NoAdmin` covers only admins that have gone
+/// silent, not a cluster that keeps its secret off all hosts, so the roles are checked too.
 fn lacks_admin(status: &Status) -> bool {
     let is_reported = status
         .problems
@@ -222,7 +226,8 @@ fn is_answered(status: &Status) -> bool {
     is_connected(status) || (dials(status).next().is_some() && dials(status).all(is_refused))
 }
 
-/// Returns the connections, except those that have led back to this router.
+/// Returns the connections, except dials of this router's own address. `Failed` means only that:
+/// a refused or unanswered dial is `Retrying`.
 fn dials(status: &Status) -> impl Iterator<Item = &Connection> {
     status
         .connections

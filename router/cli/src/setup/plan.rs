@@ -46,7 +46,8 @@ pub(super) struct Plan {
     pub(super) is_new: bool,
     /// Whether this call has generated the cluster ID, and founds the cluster.
     pub(super) founds: bool,
-    /// Whether the router gets the token. One that has the secret already needs none.
+    /// Whether the router gets the token. It does not if the token's keys are older than the
+    /// host's, or if it was an admin before, and so needs no authorization.
     pub(super) uses_token: bool,
     /// The config file before the call, or the template.
     before: String,
@@ -82,13 +83,15 @@ impl Plan {
                 agrees,
                 "the token is for another secret; remove --secret-file and WEFT_SECRET"
             );
+            // The token decides which keys are offered; a given secret only adds their secret half.
             let given = offered.unwrap_or(token.keyring);
             offered = Some(secrets::with_secrets(token.keyring, given));
             let is_member = !is_first && host.is_configured();
             hints = token.complete(&mut wanted, &host.config, is_member)?;
         }
 
-        // Only a host without any sign of other hosts founds a cluster alone.
+        // Only a host without any sign of other hosts founds a cluster alone. The setting `init`
+        // asks for an election instead: it says how many routers vote.
         let is_set = |key| {
             wanted
                 .get(key)
@@ -131,6 +134,8 @@ impl Plan {
         let is_stale = offer == Offer::Unrelated
             && (history.has_retired(keyring.current)
                 || keyring.keys().any(|key| key == ClusterKey::OPEN));
+        // A first setup does not overwrite a leftover secret file with conflicting keys. And a
+        // founder is the first admin, so a member's public key is not enough.
         if (is_first && offer != Offer::Current) || (founds && !secrets::is_secret(keyring.current))
         {
             bail!(

@@ -137,6 +137,7 @@ impl Service {
         let content = fs::read(&from).with_context(|| format!("cannot read {}", from.display()))?;
         let is_changed = installed.put(&self.bin.join(name), &content, 0o755)?;
         if is_changed && name == cni::PLUGIN {
+            // Container runtimes run the copies in the CNI directories, so those are upgraded too.
             for copy in cni::default_copies() {
                 installed.put(&copy, &content, 0o755)?;
             }
@@ -239,6 +240,7 @@ impl Service {
         log.seek(SeekFrom::Start(start)).ok()?;
         let mut tail = Vec::new();
         log.read_to_end(&mut tail).ok()?;
+        // A fatal error is the last line that `weft` prints, and has this prefix.
         String::from_utf8_lossy(&tail)
             .lines()
             .last()?
@@ -265,7 +267,8 @@ impl Service {
         self.start_plugin(installed)
     }
 
-    /// Ends a process. systemd also starts the next one, even if this command is interrupted.
+    /// Ends a process. A unit is restarted rather than stopped, so that it comes back even if this
+    /// command is interrupted.
     fn end_for_restart(&self, name: &str, socket: &Path) -> Result<()> {
         if self.is_unit(name, socket) {
             systemd::control(&["restart"], name)
@@ -274,8 +277,8 @@ impl Service {
         }
     }
 
-    /// Whether systemd controls the process, which a person may also have launched. If no process
-    /// is found, the unit is assumed wherever systemd is used.
+    /// Whether the process runs in its systemd unit, and was not launched by hand. If no process is
+    /// found, the unit is assumed wherever systemd is used.
     fn is_unit(&self, name: &str, socket: &Path) -> bool {
         let cgroups = listener(name, socket)
             .ok()
@@ -387,6 +390,7 @@ impl Service {
     /// Removes all that was installed. The processes must have been stopped.
     pub(super) fn uninstall(&self, installed: Installed) -> Result<()> {
         if self.is_default && self.socket.starts_with(RUNTIME_DIRECTORY) {
+            // systemd leaves it behind (`RuntimeDirectoryPreserve`). It may also not exist.
             let _ = fs::remove_dir_all(RUNTIME_DIRECTORY);
         }
         if self.uses_systemd {

@@ -42,7 +42,8 @@ pub(super) struct JoinToken {
     pub(super) cluster: ClusterId,
     /// The keys for the secret file. They are public keys, unless the token is for an admin.
     pub(super) keyring: Keyring,
-    /// The token's own key, with a certificate by each secret of the issuer. There is at least one.
+    /// The token's own key, once for each cluster secret that certifies it: one, or up to two
+    /// during a rotation.
     keys: Vec<TokenKey>,
     settings: Settings,
     peers: Vec<Contact>,
@@ -137,6 +138,7 @@ impl JoinToken {
                 settings.set_list(key, words.to_vec());
             }
         }
+        // The issuer may have its MTU from the cluster, and none in its config file.
         if let Some(mtu) = status.mtu {
             settings.set("mtu", mtu.to_string());
         }
@@ -176,7 +178,7 @@ impl JoinToken {
         self.keys[0].terms()
     }
 
-    /// Checks the token against this host's clock, which shows this Unix time.
+    /// Checks the token against `clock`, the Unix time on this host.
     pub(super) fn check_time(&self, clock: Duration) -> anyhow::Result<()> {
         match self.terms().check(clock.as_secs()) {
             Ok(()) => Ok(()),
@@ -268,7 +270,7 @@ impl JoinToken {
                 );
             }
         }
-        // A member may differ for a while, because the cluster's MTU changes on one host at a time.
+        // A host that is set up may differ, because the MTU is changed on one host at a time.
         if !is_member
             && let Some(own) = own(flags, "mtu")
             && let Some(shared) = shared("mtu")
@@ -299,7 +301,7 @@ impl JoinToken {
         }
         let is_gateway = own(flags, "gateway").is_some_and(|gateway| gateway == "true");
         let targets = self.targets(other_site.as_ref(), is_gateway);
-        // A member has its own peers, so it can take the secrets from a token of any site.
+        // A host that is set up has its own peers, so it can take the keys from any site's token.
         if is_member {
             Ok(targets.unwrap_or_default())
         } else {

@@ -79,7 +79,8 @@ pub(crate) fn run(
     }
 
     service.stop_router()?;
-    // The service cannot remove its own state directory, and a stopped router has removed nothing.
+    // A router that was not running has cleaned up nothing. One that has left still needs this,
+    // because the service cannot remove its own state directory.
     daemon::offline_reset(&router.state_dir, &router.bridge)?;
     weft_router::containers::io::resolver::remove_unused();
     if host.is_default() {

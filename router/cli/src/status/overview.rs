@@ -17,7 +17,7 @@ const NOW_MS: u64 = 20_000;
 /// Maximum number of lines in each of the overview's VIP lists (published services and egress IPs).
 /// `weft publish` and `weft egress` print the full lists.
 const VIP_LINES: usize = 8;
-/// Maximum number of lines for the drops of single containers.
+/// Maximum number of lines for per-container drop counters.
 const DROP_LINES: usize = 8;
 /// Maximum number of peers that get a line each.
 const PEER_LINES: usize = 16;
@@ -196,6 +196,7 @@ fn datapath(status: &Status, peer: &Peer) -> String {
         return "none".to_owned();
     };
     let relays = relays(status, peer);
+    // Only a direct path has an address.
     match peer.address {
         Some(address) => format!("{datapath} to {address}"),
         None if relays.is_empty() => datapath.to_string(),

@@ -56,6 +56,7 @@ pub(super) fn connections(status: &Status) -> String {
             Direction::Inbound => "←",
             Direction::Unknown => "?",
         };
+        // A target may be a host name, so add the IP address that the session uses.
         let address = match &connection.remote {
             Some(remote) if !connection.address.ends_with(remote) => {
                 format!("{} ({remote})", connection.address)
@@ -105,7 +106,8 @@ pub(crate) fn relays(status: &Status, peer: &Peer) -> Vec<String> {
         .collect()
 }
 
-/// Formats the table of all hosts, with the path to each.
+/// Formats the table of all hosts, with the path to each. This host comes first, and then the peers
+/// with the worst problems.
 pub(super) fn peers(status: &Status) -> String {
     let mut peers: Vec<_> = status.peers.iter().collect();
     let worst = |peer: &Peer| peer.problems.iter().map(|problem| problem.severity).max();
@@ -315,6 +317,7 @@ fn docker_table(mut containers: Vec<&Attachment>) -> String {
             container.display_name(),
             or_none(&spaced(&container.addresses)),
             container.state.to_string(),
+            // The first name is the display name.
             or_nothing(container.names.get(1..).map(|others| others.join(" "))),
         ]);
     }
@@ -332,7 +335,8 @@ fn label_table(attachments: &[&Attachment]) -> String {
     table.render(&[])
 }
 
-/// Formats the named containers and their hosts.
+/// Formats the named containers and their hosts. One that is out of rotation cannot serve, so DNS
+/// and VIPs avoid it.
 pub(super) fn names(containers: &[Endpoint]) -> String {
     if containers.is_empty() {
         return none("named containers");

@@ -223,6 +223,7 @@ impl Dataplane {
     ) -> Result<(), RejectReason> {
         let (next, to) = self.addresses.next_hop(header, from)?;
         let egress = self.egress_to(next);
+        // Control traffic, such as heartbeats, neither counts as load nor waits in a shaper.
         if let Some((previous, _)) = header.neighbours(self.config.me)
             && header.flow != CONTROL_FLOW
         {
@@ -357,6 +358,8 @@ impl Dataplane {
         }
     }
 
+    /// Sets the rate at which a gateway can receive. This gateway divides its own rate among the
+    /// senders, and shapes what it sends to the others.
     pub(super) fn set_downlink_rate(
         &mut self,
         gateway: PeerName,
@@ -396,8 +399,8 @@ impl Dataplane {
         }
     }
 
-    /// Reports a queue that this gateway builds in the network. Like `divide_downlink`, it relies
-    /// on the timers of the heartbeats.
+    /// Reports congestion that this gateway's traffic causes beyond its NIC, as seen in the RTTs of
+    /// its links. Like `divide_downlink`, it relies on the timers of the heartbeats.
     pub(super) fn watch_uplink(&mut self, now: Instant) {
         if !self.links.congestion.is_due(now) {
             return;

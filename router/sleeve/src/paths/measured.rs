@@ -104,6 +104,7 @@ impl MeasuredPath {
     /// Creates an unmeasured path.
     pub(crate) fn new(path: Path, number: u8, epoch: Instant, now: Instant) -> Self {
         let live = Liveness::new(!path.is_direct(), epoch, now);
+        // The overhead depends on the route. `search_mtu` sets it once that is known.
         let mtu = PathMtu::new(0, now);
         Self {
             path,
@@ -125,7 +126,7 @@ impl MeasuredPath {
         }
     }
 
-    /// Sends a heartbeat if one is due.
+    /// Sends a heartbeat if one is due. Without a route it counts as lost, so the path goes down.
     pub(crate) fn send_heartbeat(&mut self, keys: &mut Keys, batch: &mut Batch) {
         let Some(sequence) = self.live.timeout(batch.now) else {
             return;
@@ -402,7 +403,7 @@ impl Liveness {
     }
 
     /// The first frame after a silence gets one immediate heartbeat. It may be a stray one, so only
-    /// a later frame starts the frequent heartbeats.
+    /// a later frame starts the frequent heartbeats. Frames with the same `now` count as one.
     fn record_link_frame(&mut self, now: Instant) {
         if !self.is_busy(now) {
             self.next = self.next.min(now);
@@ -494,7 +495,8 @@ impl Liveness {
         }
     }
 
-    /// Returns the delay until the next heartbeat on a new path. On a relayed path it doubles.
+    /// Returns the delay until the next heartbeat on a new path. On a relayed path, adding the time
+    /// so far doubles it with each heartbeat.
     fn trying_interval(&self, now: Instant) -> Duration {
         if self.relayed {
             RETRY_INTERVAL + now.saturating_duration_since(self.since)

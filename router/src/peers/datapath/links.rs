@@ -134,6 +134,7 @@ impl SiteLinks {
             .filter(move |(gateways, quality)| {
                 let best = best[&sites_of(gateways)];
                 let is_slow = cost(*quality) > best + best / 2 + MARGIN;
+                // Any published loss is at least `LOSSY`.
                 quality.loss > 0 || (is_slow && !loaded.contains(&sites_of(gateways)))
             })
     }
@@ -147,8 +148,8 @@ impl SiteLinks {
                 .is_some_and(|path| path.is_shortcut)
     }
 
-    /// Returns the paths to a peer that use no relay in `avoid`, best first. The result always
-    /// includes the direct path, even if the peer cannot be reached directly.
+    /// Returns the paths to a peer that use no relay in `avoid`, best first. The direct path is
+    /// always included, to mark its rank. `Paths::find_relays` omits it for a peer that has none.
     pub(crate) fn paths(&self, mesh: &Mesh, to: PeerName, avoid: &BTreeSet<PeerName>) -> Vec<Path> {
         let found = if self.site(mesh, to) == Some(self.own_site.as_str()) {
             alternatives(avoid, |avoid| {
@@ -246,6 +247,7 @@ impl SmoothedQuality {
         let is_new = now < *self.first_measured.get_or_insert(now) + NEW_FOR;
         let usual = Duration::from_millis(self.round_trip.value.into());
         let loss = u16::from(sample.loss);
+        // A figure that our own traffic explains may fall, but not rise.
         let (round_trip, loss) = match self.load.explain(sample, usual, now) {
             Explained::Nothing => (sample.rtt, loss),
             Explained::Delay => (sample.rtt.min(usual), loss),

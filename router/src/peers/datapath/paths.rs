@@ -76,7 +76,8 @@ pub(super) struct Paths {
     /// The candidate paths, best first.
     candidates: Vec<Candidate>,
     used: Option<Path>,
-    /// When the last working path went down. Meaningless while any path is up.
+    /// When the last path stopped answering, or the search started or restarted. Meaningless while
+    /// any path is up.
     since: Instant,
     /// When the last relay search ran.
     searched: Option<Instant>,
@@ -138,7 +139,7 @@ impl Paths {
         self.used.is_some() && self.better().any(|known| known.path.is_direct())
     }
 
-    /// Returns when the last working path went down. Meaningless while any path is up.
+    /// Returns since when an answer has been awaited. Meaningless while any path is up.
     pub(super) fn silent_since(&self) -> Instant {
         self.since
     }

@@ -132,6 +132,7 @@ impl Peer {
             (Err(reason @ Reason::PathTooSmall { .. }), Err(_)) => {
                 (Some(Datapath::Fastpath), reason)
             }
+            // These rule out both datapaths, so they are reported only once.
             (Err(reason @ (Reason::NoOffer | Reason::OtherCluster)), Err(_)) => (None, reason),
             (Err(fastpath), Err(sleeve)) => {
                 (None, Reason::Neither(Box::new(sleeve), Box::new(fastpath)))
@@ -201,6 +202,7 @@ impl Peer {
         if self.profile.other_cluster {
             return None;
         }
+        // An unused hop is listed too, so that the kernel accepts what the peer routes natively.
         let used = self.choice.datapath == Some(Datapath::Native);
         let nic = self.allowed.native.as_ref().ok();
         Some(Remote {

@@ -196,7 +196,8 @@ impl Forwarding {
         }
     }
 
-    /// Cancels the handshakes with all peers.
+    /// Cancels all handshakes, once the peers refuse this router as a clone. A clone has the
+    /// original's identity, so from then on it neither starts nor answers any.
     pub(super) fn cancel_handshakes(&mut self, mesh: &Mesh) {
         for record in mesh.records() {
             self.handshakes.forget(record.name);
@@ -243,6 +244,7 @@ impl Forwarding {
 
     pub(super) fn handle_timeout(&mut self, mesh: &Mesh, now: Instant) {
         self.datapaths.handle_timeout(now);
+        // The mesh may raise the incarnation at run time, and peers reject an old one as a replay.
         self.handshakes
             .set_incarnation(mesh.own_record().incarnation);
         self.handshakes.set_min_timeout(mesh.extra_timeout(now));
@@ -343,6 +345,7 @@ impl Forwarding {
         if !self.site_links.refresh(mesh) {
             return;
         }
+        // This order of sites is for the DNS server.
         let sites = self.site_links.sites_by_distance(mesh.name());
         self.outputs
             .push_back(Output::Sites(sites.into_iter().map(SiteId::of).collect()));

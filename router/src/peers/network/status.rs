@@ -281,7 +281,7 @@ pub(super) fn bad_links_here(
 }
 
 /// Describes each reachable peer that uses a different IPv6 prefix. Prefixes are not gossiped, so
-/// this compares the addresses of the peer's endpoints.
+/// this compares one endpoint's IPv6 address with what our prefix derives from its IPv4 address.
 pub(crate) fn other_prefixes(network: &Network) -> Vec<Problem> {
     let reachable = network
         .mesh

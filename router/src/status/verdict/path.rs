@@ -343,6 +343,7 @@ impl<'a> Tracer<'a> {
                 }
                 Place::Container(_) | Place::External => self.evaluate(translated),
             };
+            // The translating host enforces the backend's ingress policies, even a remote one's.
             outcome.deciding.extend(&host.bridge);
             outcomes.push(outcome);
         }
@@ -357,6 +358,7 @@ impl<'a> Tracer<'a> {
         from: Place<'_>,
         host: &Host<'_>,
     ) -> Result<Outcome, ApiError> {
+        // The client's egress rules see the destination before DNAT.
         let leaving = self.evaluate(dialled);
         if leaving.denial.is_some() {
             return Ok(leaving);
@@ -378,6 +380,7 @@ impl<'a> Tracer<'a> {
         };
         let mut outcome = unanimous(sources.into_iter().map(arriving), unknown)?;
         if outcome.denial.is_none() {
+            // The client's host had to allow it too, and SNAT may have replaced its address.
             outcome.deciding.push(dialled.client);
         }
         Ok(outcome)
@@ -405,6 +408,8 @@ impl<'a> Tracer<'a> {
                     && !routes.announcers_for(dialled.client).is_empty()
             }
             Place::Container(host) => {
+                // Confined containers reach only routed subnets through their host. Whether another
+                // host confines its containers is not known here.
                 let may_be_confined = host.name() != settings.me || containers.are_confined();
                 host.ports.on_link_with(dialled.server).is_none()
                     || (may_be_confined && !self.is_docker(dialled.client))

@@ -99,7 +99,7 @@ struct Ownership {
     announces_until: Instant,
     /// Whether another NIC has answered for the VIP since our last claim.
     has_rival: bool,
-    /// How many claims in a row before that one were contested.
+    /// How many consecutive claims a rival has answered, not counting the last claim.
     rivalry: u32,
 }
 
@@ -217,7 +217,7 @@ impl Elector {
         }
         match &mut self.role {
             Role::Standby(standby) => {
-                // The kernel's replies to probes have no term.
+                // The owner's kernel answers probes without a term, which must not clear the flag.
                 if term.is_some() || standby.heard != Some(mac) {
                     standby.is_owner_stranded = term == Some(STRANDED);
                 }

@@ -1,7 +1,8 @@
 //! The sites, peers and dial targets that do not answer, or that refuse this router.
 //!
 //! A *target* is an address to dial, at which no peer need be known yet. *Hints* are the targets
-//! that came in the join token.
+//! that came in the join token. A dial is *refused* if its error shows that a router runs there,
+//! which TCP's "connection refused" does not.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -84,6 +85,7 @@ pub(super) fn lines(network: &Network, electorate: Electorate, now: Instant) -> 
             problems.push(site_problem(network, site, &routers, &dials));
         }
     }
+    // A refused inbound dial from another site is `NoGateway` too, and one report is enough.
     if problems
         .iter()
         .all(|problem| problem.code != Code::NoGateway)
@@ -121,8 +123,8 @@ fn hint_problem(network: &Network, addresses: &[String]) -> Option<Problem> {
         TransportKind::Tcp => ("", "TCP"),
     };
 
-    // Where two clouds have the same private range, an address may reach this very router, which is
-    // what `Failed` means.
+    // `Failed` means that the address leads to this very router, as can happen where two clouds
+    // have the same private range.
     let is_futile = |dial: ConnectionView| {
         dial.state == ConnectionState::Failed || (dial.unreachable && !is_refused(network, &dial))
     };
@@ -406,7 +408,8 @@ fn removal_remedy(network: &Network, peers: &[PeerName], electorate: Electorate)
     }
 }
 
-/// Diagnoses a target at which no peer is known; `None` during its first dials.
+/// Diagnoses a target at which no peer is known. Most refusals count at once, and other errors only
+/// after a second of failed dials (`unreachable`), because the router there may still be starting.
 fn target_problem(network: &Network, dial: &ConnectionView) -> Option<Problem> {
     let address = &dial.address;
     let error = dial.error.as_ref()?;

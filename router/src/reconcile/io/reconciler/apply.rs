@@ -8,8 +8,8 @@ use weft_fastpath::{
 use super::{entries, routing, tables};
 use crate::reconcile::{Changed, DesiredKernel, KernelStatus};
 
-/// Applies the whole desired state before the reconciler starts. `found` has the entries that the
-/// previous run left.
+/// Applies the whole desired state before the reconciler starts. `found` has the FDB and neighbour
+/// entries that the previous run left.
 ///
 /// # Errors
 /// Fails if the entries cannot be read again. Every other failure is a problem in the status.
@@ -81,6 +81,7 @@ pub(super) async fn apply(
             entries_may_differ = true;
         }
         if lacks_entries {
+            // Unlike the first attempt, this one waits until the uplinks are forwarding.
             entries_may_differ |= fastpath.write_entries(&changes).await.is_err();
         }
         write_vips(fastpath, desired, status).await;
@@ -105,7 +106,8 @@ pub(super) async fn apply(
     entries_may_differ
 }
 
-/// Writes as little of our nftables tables as `changed` allows. Returns whether all were written.
+/// Writes as little of our nftables tables as `changed` allows. Returns whether a full write was
+/// attempted; its failures are in `status.problems`.
 async fn write_tables(
     fastpath: &mut Fastpath,
     desired: &DesiredKernel,
@@ -360,6 +362,7 @@ async fn maintain_prerequisites(
         let result = prerequisites.guard_ranges(&needs).await;
         problems.set(Component::RangeGuard, result.err());
     }
+    // For the same reason, a route problem is checked again after a link change.
     if changed.routes || (changed.links && problems.of(Component::Routes).is_some()) {
         let found = prerequisites.keep_routes(&needs).await;
         problems.set(Component::Routes, or_error(found));
