@@ -237,6 +237,19 @@ fn an_invalid_cluster_rule_denies_unless_its_action_is_accept() {
 }
 
 #[test]
+fn an_inverted_port_range_or_a_subject_of_nodes_is_reported_and_denies() {
+    for (subject, end, problem) in [("namespaces", 7, "port range"), ("nodes", 9, "subject")] {
+        let ports = json!([{"tcp": {"destinationPort": {"range": {"start": 8, "end": end}}}}]);
+        let deny = json!([{"action": "Deny", "to": [{"namespaces": {}}], "protocols": ports}]);
+        let spec =
+            json!({"tier": "Admin", "priority": 1, "subject": {subject: {}}, "egress": deny});
+        let policies = objects(&[(Kind::ClusterNetworkPolicy, "new", spec)]).resolve();
+        assert!(policies.problems.concat().contains(problem), "{problem}");
+        assert_eq!(verdict(&policies, 1, 2, 9), "denied by new (egress)");
+    }
+}
+
+#[test]
 fn nodes_are_selected_by_their_labels() {
     let to =
         json!([{"nodes": {"matchLabels": {"disk": "fast"}}}, {"domainNames": ["example.com"]}]);

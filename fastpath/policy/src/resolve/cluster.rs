@@ -155,8 +155,13 @@ fn read(reader: &mut Reader<'_, '_>) -> (u32, Policy) {
     }
     // A missing priority is `Some(None)`: it also counts as 0, but is not invalid.
     let priority = reader.part::<Option<u32>>("priority", &spec.priority);
-    let subject = reader.part::<ClusterPeer>("subject", &spec.subject);
-    let subject = subject.and_then(|subject| selected_pods(reader, &subject));
+    let mut subject = None;
+    if let Some(peer) = reader.part::<ClusterPeer>("subject", &spec.subject) {
+        subject = selected_pods(reader, &peer);
+        if subject.is_none() {
+            reader.problem("subject: use `namespaces` or `pods`".to_owned());
+        }
+    }
     let all = Selector::default();
     let selects = subject.unwrap_or_else(|| reader.groups.pods(&Within::Selected(&all), &all));
     let understood =
@@ -254,6 +259,10 @@ fn cluster_rule(
     let mut ports: Option<Vec<Ports>> = None;
     for protocol in &rule.protocols {
         let ranges = cluster_ports(reader, protocol);
+        if ranges.iter().any(|range| range.last < range.first) {
+            reader.problem(format!("{part}: a port range ends before its start"));
+            return None;
+        }
         ports.get_or_insert_default().extend(ranges);
     }
     Some(Rule {
