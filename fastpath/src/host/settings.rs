@@ -147,15 +147,34 @@ pub(crate) fn needed(needs: &Needs, nics: &Nics) -> Vec<Setting> {
         let path = format!("net/ipv6/conf/{bridge}/disable_ipv6");
         settings.push(Setting::managed(path, &[0], harm));
     }
-    if needs.is_next_hop && nics.is_router {
-        let harm = "while Weft is not running, machines are told to bypass this host, and then \
-                    send unencrypted";
-        // The kernel sends redirects if either the interface or `all` enables them.
-        for nic in nics.outward.iter().map(String::as_str).chain(["all"]) {
-            settings.push(Setting::managed(ipv4(nic, "send_redirects"), &[0], harm));
-        }
-    }
+    settings.extend(redirects(needs, nics));
     settings.extend(forwarding(needs, nics));
+    settings
+}
+
+/// Lists the sysctls that stop ICMP redirects. Rules drop those too, but a reload of the ruleset
+/// removes the rules for a moment, and the receiver of a redirect obeys it for five minutes.
+fn redirects(needs: &Needs, nics: &Nics) -> Vec<Setting> {
+    let off =
+        |interface: &str, harm| Setting::managed(ipv4(interface, "send_redirects"), &[0], harm);
+    let mut settings = Vec::new();
+    if needs.is_next_hop && nics.is_router {
+        let harm = "while Weft is not running, machines are told to bypass this host, and then send \
+            unencrypted";
+        settings.extend(nics.outward.iter().map(|nic| off(nic, harm)));
+    }
+
+    // A pod has `/proc/sys` read-only, and netlink cannot change `all`.
+    let is_pod = matches!(needs.host.installation, Installation::DaemonSet { .. });
+    if needs.has_routes && !is_pod {
+        let harm = "after a reload of the firewall, containers may miss the failover of a route";
+        settings.push(off(needs.bridge.as_str(), harm));
+    }
+
+    // The kernel sends redirects if either the interface or `all` enables them.
+    if let Some(first) = settings.first() {
+        settings.push(off("all", first.harm));
+    }
     settings
 }
 

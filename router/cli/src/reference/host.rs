@@ -40,6 +40,7 @@ these rules:
 |--:|---|
 {rules}
 With routed subnets, a NIC with a strict `rp_filter` gets `src_valid_mark`.
+Outside Kubernetes, `send_redirects` is turned off for the bridge and for `all`.
 
 ## Packet marks
 
