@@ -126,8 +126,10 @@ impl Vxlan {
             source_ports: SOURCE_PORTS,
             local: local.filter(|local| Underlay::of(*local) == underlay),
             ttl: TTL,
+            // With DF, a path with too small an MTU fails the probes instead of fragmenting.
             unfragmented: true,
             learning: false,
+            // RFC 7348 recommends a zero UDP checksum. Inner packets keep their own checksums.
             checksum: false,
         }
     }

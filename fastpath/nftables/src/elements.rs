@@ -75,6 +75,7 @@ impl Elements {
 
     /// Returns the elements that `other` lacks.
     pub fn difference(&self, other: &Self) -> Self {
+        // A shortcut for an unchanged clone: it shares the `Arc`, which compares pointers first.
         if self == other {
             return Self::default();
         }

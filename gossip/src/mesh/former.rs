@@ -24,7 +24,9 @@ use crate::record_entries::{RecordEntries, RecordEntry};
 use crate::startup::CatchUp;
 use crate::wire::{Gossip, Message};
 
-/// The maximum total size of the records that are kept for their owners, in bytes.
+/// The maximum total size of the records that are kept for their owners, in bytes. It bounds the
+/// memory held for peers that never finish recovering. Beyond it, an owner depends on the copies
+/// at its other peers.
 const SIZE_LIMIT: usize = 64 << 20;
 
 /// Marks a record that may lack something that a former record of its owner has.
@@ -97,6 +99,7 @@ impl Mesh {
         if stored.is_none_or(|stored| stored.boot != boot) {
             return;
         }
+        // Send before dropping: the owner may have ended its recovery without this router's copies.
         if let Some(kept) = self.superseded.records.get(&to.peer) {
             let message = Message::Gossip(Gossip::Entries(kept.clone()));
             self.connections.send(to.connection, &message);
@@ -126,8 +129,9 @@ impl Mesh {
     }
 
     /// Returns the entries of the records of this router's earlier runs that have arrived since the
-    /// last call, in any order. Unlike those of [`Self::take_former_entries`], they may be older
-    /// than the saved state.
+    /// last call, in any order. These are the "former records" of this module, and may be older
+    /// than the saved state. [`Self::take_former_entries`] is narrower: it returns the entries of
+    /// one run, and only if that is newer than the saved state.
     pub fn take_earlier_entries(&mut self) -> Vec<RecordEntries> {
         std::mem::take(&mut self.own.earlier)
     }

@@ -17,8 +17,11 @@ use super::{address::Span, members::Members, ownership::Ownership, pool::Pool};
 /// do not drain the range.
 const FIRST_RESERVE_DELAY: Duration = Duration::from_secs(60);
 /// Limits a reserve block granted to a peer to this fraction (1/N) of the grantor's free addresses.
+/// A larger reserve lasts longer if the grantor fails, but strands more if the peer does.
 const RESERVE_DIVISOR: u64 = 8;
-/// The minimum reserve worth granting to a peer, in addresses.
+/// The minimum reserve worth granting to a peer, in addresses. A router with fewer than 2,048 free
+/// addresses thus grants none. A lower value would cover smaller ranges too, but split the ring
+/// for reserves that are soon used up.
 const SMALLEST_RESERVE: u64 = 256;
 /// A router requests a block in advance only if a peer reports this many free addresses. A report
 /// is approximate and can be twice the true number, and the peer must keep one address, or the two
@@ -62,6 +65,8 @@ impl Sharing {
             .reachable_in(ownership.cluster)
             .filter(|(name, _)| owners.contains_key(name));
         // One peer with a sizeable share is enough for the cluster to survive this router.
+        // The threshold is below `size` so that an earlier reserve still counts: rounding down to a
+        // CIDR block can nearly halve it, and a quarter leaves room for the peer to pass half on.
         if size < SMALLEST_RESERVE || others.clone().any(|(name, _)| owners[&name] >= size / 4) {
             return None;
         }

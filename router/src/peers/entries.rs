@@ -42,7 +42,7 @@ impl RecordEntry for Endpoint {
 
 /// The multicast groups that the publishing router's pinned endpoints have joined, except
 /// link-local ones. Without this entry, or with an endpoint that is not pinned, a router wants all
-/// groups.
+/// groups. Such an endpoint has no spoof check, and may bridge or route for other receivers.
 #[derive(Debug)]
 pub struct MulticastGroups(pub BTreeSet<IpAddr>);
 
@@ -57,7 +57,7 @@ impl RecordEntry for MulticastGroups {
 pub struct LinkQuality {
     /// The RTT in milliseconds.
     pub round_trip: u16,
-    /// Round-trip loss in per cent; 0 if it is too low to measure quickly.
+    /// Round-trip loss in per cent; 0 if below 10, where it is mostly sampling noise.
     pub loss: u16,
     /// Whether the link is full of Weft's own traffic. The other fields then leave out the delay
     /// and loss that this traffic causes (`datapath/load.rs`).
@@ -120,7 +120,7 @@ pub struct RemovalVote {
     /// proposal.
     pub is_proposal: bool,
     /// The incarnation in the peer's record; `None` if the publishing router has no record of the
-    /// peer.
+    /// peer. Only votes on the proposer's incarnation of the peer count towards its majority.
     pub incarnation: Option<Incarnation>,
     /// The publishing router has not reached the peer for at least this long.
     pub silence: Duration,

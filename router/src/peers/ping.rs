@@ -75,6 +75,9 @@ impl Pings {
     }
 
     /// Handles a probe reply. Returns the API replies for the pings of that peer.
+    ///
+    /// A reply has no sequence number. One to a periodic probe, on either kernel datapath, ends
+    /// the ping too, and the RTT is too low if that probe was already in flight.
     pub(crate) fn handle_probe(
         &mut self,
         probe: ProbeEvent,

@@ -40,6 +40,7 @@ impl RemoteContainers {
     pub(super) fn update(&mut self, difference: &Difference) {
         if self.is_active {
             // Add first, so that a changed container does not drop its identity in between.
+            // Addresses are reference-counted, so one in both lists survives the removal.
             for container in &difference.added {
                 self.add(container);
             }

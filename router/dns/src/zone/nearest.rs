@@ -39,8 +39,11 @@ impl Zone {
                 self.keep_nearest(&mut found.addresses);
                 Some(found)
             }
-            // The NXDOMAIN for the service stands, unless the whole name is ours.
+            // `NAME` is ours but does not exist, so try `nearest.NAME` as an ordinary name. If that
+            // is not ours, keep the NXDOMAIN, because `None` would forward the query upstream.
             Some(found) if !found.exists => self.find(name, scope).or(Some(found)),
+            // `NAME` is not ours, or exists without addresses, as the zone apex does. `nearest` is
+            // then an ordinary label, such as the name of a container.
             Some(_) | None => self.find(name, scope),
         }
     }

@@ -152,6 +152,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Limited<S> {
         Pin::new(&mut self.stream).poll_write(context, bytes)
     }
 
+    // On TCP and Unix sockets, flush and shutdown never wait, so they need no deadline.
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_flush(context)
     }

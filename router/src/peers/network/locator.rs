@@ -67,6 +67,9 @@ impl Locator {
         let leases = entries
             .map(|entries| entries.readable().collect())
             .unwrap_or_default();
+        // Cached leases may have ended long ago. They rank like those of an unreachable peer, but
+        // are not reported as rivals of the winner. An address that only they list stays free, and
+        // is allocated as a last resort (`router/ipam/src/allocator/listed.rs`).
         let presence = if self.cached.contains(&peer) {
             Presence::Cached
         } else {

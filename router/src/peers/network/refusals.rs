@@ -27,6 +27,7 @@ pub(super) fn dial_error(error: &ConnectionError) -> DialError {
         ConnectionError::Refused(Refusal::NotAuthorized(_)) => DialError::NotAuthorized,
         ConnectionError::Refused(Refusal::Revoked(..)) => DialError::Revoked,
         ConnectionError::Refused(Refusal::Token(_)) => DialError::InvalidToken,
+        // `NoAnswer` is also the fallback for errors that have no code of their own.
         ConnectionError::Hello(HelloError::Magic)
         | ConnectionError::Closed
         | ConnectionError::Removed
@@ -42,6 +43,8 @@ impl Network {
             (ConnectionError::Refused(Refusal::Clone(_)), _) => {
                 format!("{error}; run `weft reset --force` on the copy, and start it again")
             }
+            // A single `Secret` error may be corruption, or a dial with the wrong one of two
+            // secrets during a rotation. Its advice is left to the problems in `weft status`.
             (ConnectionError::Secret, _) | (_, None) => error.to_string(),
             (_, Some((_, advice))) => format!("{error}: {advice}"),
         }
@@ -137,6 +140,7 @@ impl Network {
     /// Returns the end of a remedy for a target at which the wrong router may answer.
     pub(super) fn unless_mistaken(&self, target: &str) -> String {
         match self.settings.host.installation {
+            // `weft-kube` sets the targets, and its next update would restore a forgotten one.
             Installation::DaemonSet { .. } => String::new(),
             Installation::Service | Installation::Manual { .. } => {
                 format!(". If {target} is the wrong address, run `weft peer forget {target}`")
@@ -162,6 +166,8 @@ impl Network {
     pub(crate) fn clone_problem(&self) -> Problem {
         let mut remedy =
             self.start_afresh("if the other machine is the copy, stop its router. If this one is");
+        // A reset erases the identity that was admitted. Without the cluster secret, the router
+        // cannot admit its new one.
         if !self.mesh.can_sign() {
             remedy.text += ". A member then needs `weft join` with a new token";
         }
@@ -185,6 +191,8 @@ impl Network {
     /// Reports the routers of other clusters that this router reaches, or has recently had a
     /// refusal with. Only a router that is alone against several is told to give up its state.
     pub(crate) fn split_problem(&self) -> Option<Problem> {
+        // A handshake is refused only if both routers already have a cluster ID, so a peer that
+        // connected before then can be both reachable and foreign.
         let (foreign, members): (Vec<PeerName>, Vec<PeerName>) = self
             .reachable()
             .partition(|peer| self.is_other_cluster(*peer));
@@ -265,9 +273,11 @@ impl Network {
         let target = self.mesh.connections().find(is_foreign);
 
         // A refusal comes before any proof of membership, so a former member could have made it up.
+        // It remains an error at a target, which this router was told to connect to.
         if foreign.is_empty() && target.is_none() {
             problem.severity = Severity::Warning;
         }
+        // Commands are printed after the text, and would seem to belong to the added sentence.
         if let Some(view) = target
             && problem.remedy.commands.is_empty()
         {
