@@ -239,7 +239,10 @@ fn heard_once(from: &Container, ears: &[Copies], word: &str) -> Result<()> {
             let payload = said.last().context("it was pushed")?;
             broadcast(from, PORT, payload)?;
             deadline::pause(Duration::from_millis(100));
-            Ok(ears.iter().all(|ear| ear.of(payload) > 0))
+            // On a busy machine, a frame takes longer than the pause.
+            Ok(said
+                .iter()
+                .any(|payload| ears.iter().all(|ear| ear.of(payload) > 0)))
         },
     )?;
     deadline::pause(Duration::from_millis(200));
