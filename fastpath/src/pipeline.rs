@@ -87,7 +87,7 @@ base_chains! {
     CONNTRACK_LIMITS = Inet "limits", Prerouting filter -190,
         "Limits each container's conntrack entries";
     OVERLAY_LABEL = Inet "", Prerouting filter -180,
-        "Turns the mark of the overlay into a label, before other programs change marks";
+        "Turns the mark of the overlay into a label; closes an unexposed host before DNAT";
     RESERVED_IN = Inet "ports", Prerouting nat -199,
         "Keeps all other DNAT off the router's ports";
     SLEEVE_VIPS_IN = Inet "viasleeve", Prerouting nat -102,
@@ -182,7 +182,7 @@ numbers! {
 numbers! {
     /// The packet marks. A dropped packet is also marked, with a hash of the reason.
     MARKS: u32;
-    MARK_FROM_OVERLAY = 0x7300_0000, "A frame for this host has arrived on an uplink";
+    MARK_FROM_OVERLAY = 0x7300_0000, "A frame has arrived on an uplink";
     MARK_UNDERLAY = 0x7400_0000, "The packet takes the host's own routes, even to a remote subnet";
     MARKS_OF_ROUTES = 0x7600_0000, "Plus bridge and announcer: a subnet route, and its table";
     MARKS_OF_EGRESS = 0x7700_0000, "Plus bridge and address: an egress IP, and its table";

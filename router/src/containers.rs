@@ -44,7 +44,7 @@ use std::time::{Duration, Instant};
 
 use ipnet::{IpNet, Ipv4Net};
 use weft_api::{ApiError, ContainerLabels, Installation, Response};
-use weft_fastpath::nat::{HostPort, Nat, NatTarget};
+use weft_fastpath::nat::{Nat, NatTarget};
 use weft_fastpath::vip::DesiredVips;
 use weft_fastpath::{
     ContainerLink, Desired, HostRules, LocalPorts, MacAddr, Masquerade, PortId,
@@ -426,14 +426,12 @@ impl Containers {
         }
     }
 
-    /// Returns the firewall rules for this host. `others` are the containers' non-Weft interfaces,
-    /// and `proxied` the ports at which `docker-proxy` listens.
+    /// Returns the firewall rules for this host. `others` are the containers' non-Weft interfaces.
     pub(crate) fn firewall(
         &self,
         others: &SecondaryInterfaces,
         vips: DesiredVips,
         subnets: SubnetRoutes,
-        proxied: Vec<HostPort>,
     ) -> HostRules {
         let settings = &self.settings;
         let spoof_checks = self
@@ -473,7 +471,6 @@ impl Containers {
             nat: self.nat(),
             is_hidden: self.is_hidden(),
             has_kube_proxy: matches!(settings.host.installation, Installation::DaemonSet { .. }),
-            proxied,
             subnets,
             vips,
             local_ports: Some(local_ports),

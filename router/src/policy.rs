@@ -48,7 +48,7 @@ use std::time::Instant;
 
 use ipnet::IpNet;
 use weft_api::{ApiError, ContainerLabels, DockerHeartbeat, PodName, PolicyUpdate};
-use weft_fastpath::nat::{HostPort, PublishedPort};
+use weft_fastpath::nat::PublishedPort;
 use weft_fastpath::{BridgeName, Enforcement, Marks, Member, Permits, SecondaryInterfaces};
 use weft_gossip::{CatchUp, ClusterEntries, Mesh, PeerName};
 use weft_ipam::arbiter::Timestamp;
@@ -95,9 +95,6 @@ pub(crate) struct PolicyEngine {
     others: SecondaryInterfaces,
     /// The ids of the containers whose DNS queries Docker forwards from the host.
     with_host_resolver: BTreeSet<String>,
-    /// The ports that Docker publishes, by container id; `None` while the plugin does not know
-    /// them, or has not said.
-    docker_ports: Option<BTreeMap<String, Vec<String>>>,
     /// This host's addresses and published ports.
     host_ports: HostPorts,
     /// Whether there were subnet routes when the host ports were published; `None` if they have
@@ -448,18 +445,11 @@ impl PolicyEngine {
         changed
     }
 
-    /// Notes the containers whose DNS queries Docker forwards from the host, and the ports that it
-    /// publishes.
+    /// Notes the containers whose DNS queries Docker forwards from the host.
     pub(crate) fn follow_docker(&mut self, heartbeat: &DockerHeartbeat) {
-        // Before the plugin's first scan, an empty `ports` means unknown.
-        let has_scanned = heartbeat.has_networks.is_some();
-        let ports = has_scanned.then_some(&heartbeat.ports);
-        if self.with_host_resolver != heartbeat.with_host_resolver
-            || self.docker_ports.as_ref() != ports
-        {
+        if self.with_host_resolver != heartbeat.with_host_resolver {
             self.with_host_resolver
                 .clone_from(&heartbeat.with_host_resolver);
-            self.docker_ports = ports.cloned();
             self.containers_changed();
         }
     }
@@ -468,19 +458,6 @@ impl PolicyEngine {
     /// policies.
     pub(crate) fn host_ports(&self) -> &HostPorts {
         &self.host_ports
-    }
-
-    /// Returns the ports that Docker publishes on all addresses of this host.
-    pub(crate) fn docker_ports(&self) -> Vec<HostPort> {
-        let texts = self
-            .docker_ports
-            .iter()
-            .flat_map(BTreeMap::values)
-            .flatten();
-        let ports = texts.filter_map(|text| Some(text.parse::<PublishedPort>().ok()?.host));
-        ports
-            .filter(|port| port.address.is_none_or(|address| address.is_unspecified()))
-            .collect()
     }
 
     /// Returns the local containers' non-Weft interfaces.
@@ -665,7 +642,12 @@ impl PolicyEngine {
     }
 
     /// Recomputes the rules for these containers.
-    pub(crate) fn update(&mut self, bridge: &BridgeName, workloads: &Workloads<'_>) {
+    pub(crate) fn update(
+        &mut self,
+        bridge: &BridgeName,
+        workloads: &Workloads<'_>,
+        docker_ports: Option<&BTreeMap<String, Vec<String>>>,
+    ) {
         let (mut policies, pods) = self.kubernetes.with_containers(&workloads.here);
         let first = self
             .applied
@@ -678,7 +660,7 @@ impl PolicyEngine {
         let (enforcement, resolved) = self.compile(policies, pods, first, bridge, workloads);
         self.enforcement = Arc::new(enforcement);
         self.resolved = resolved;
-        self.host_ports = HostPorts::new(&workloads.here, self.docker_ports.as_ref(), &self.others);
+        self.host_ports = HostPorts::new(&workloads.here, docker_ports, &self.others);
         self.host_ports_published = None;
         self.egress_version += 1;
         self.moves = 0;

@@ -18,7 +18,7 @@ use weft_nftables::{Family, ForeignChain, Hook, Table, TableChange, TableId};
 
 use crate::MacAddr;
 use crate::names::{BridgeName, table_name};
-use crate::nat::{HostPort, Nat};
+use crate::nat::Nat;
 use crate::policy::secondary::{self, GatewayBridge};
 use crate::subnets::SubnetRoutes;
 use crate::vip::DesiredVips;
@@ -63,8 +63,6 @@ pub struct HostRules {
     pub is_hidden: bool,
     /// Whether the host is a Kubernetes node, whose services may lead from one NIC to another.
     pub has_kube_proxy: bool,
-    /// The ports at which `docker-proxy` listens. They stay open on a hidden host.
-    pub proxied: Vec<HostPort>,
     /// The rate limits for local ports. Also enables the rules that stop containers from using the
     /// MAC address of a VXLAN device. Set this to `None` if the kernel lacks the module
     /// `nft_limit`; otherwise the kernel rejects the whole table, including the anti-spoofing
@@ -164,7 +162,7 @@ impl HostRules {
         let stays = found.is_some() && *self != Self::default();
         let wanted = (stays || self.has_port_rules()).then(|| ports::table(bridge, self));
         let summary = format!("{} ports with a spoof check", self.spoof_checks.len());
-        Table::plan(wanted.as_ref(), found, PORTS, &summary)
+        Table::plan_parts(wanted.as_ref(), found, PORTS, &summary)
     }
 
     /// Plans the `bridge` or the `inet` table for the secondary interfaces of containers.

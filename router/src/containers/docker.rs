@@ -83,12 +83,11 @@ impl DockerPlugin {
         lasting.map(|(problem, _)| problem.clone())
     }
 
-    /// Returns the ports that Docker publishes, by the id of the attachment.
-    pub(crate) fn ports(&self) -> BTreeMap<String, Vec<String>> {
-        self.last
-            .as_ref()
-            .map(|last| last.ports.clone())
-            .unwrap_or_default()
+    /// Returns the ports that Docker publishes, by the id of the attachment; `None` before the
+    /// plugin's first scan.
+    pub(crate) fn ports(&self) -> Option<&BTreeMap<String, Vec<String>>> {
+        let last = self.last.as_ref()?;
+        last.has_networks.is_some().then_some(&last.ports)
     }
 
     /// Returns the paths of each container's network namespace, by the id of its attachment.

@@ -122,7 +122,9 @@ impl Calls<'_> {
             Request::DockerNamespaces => Ok(Now(Response::DockerNamespaces(
                 self.local.docker.namespaces(),
             ))),
-            Request::DockerPorts => Ok(Now(Response::DockerPorts(self.local.docker.ports()))),
+            Request::DockerPorts => Ok(Now(Response::DockerPorts(
+                self.local.docker.ports().cloned().unwrap_or_default(),
+            ))),
             Request::CniDel(name) => Ok(self.detach_pod(&name.clone().into())),
             Request::CniCheck(name) => {
                 Ok(Now(self.local.containers.check(&name.clone().into())?))
@@ -343,9 +345,13 @@ impl Calls<'_> {
     }
 
     fn note_docker_plugin(&mut self, heartbeat: &DockerHeartbeat) -> Success {
+        let ports = self.local.docker.ports().cloned();
         self.local
             .docker
             .handle_heartbeat(heartbeat, &mut self.local.containers, self.now);
+        if self.local.docker.ports() != ports.as_ref() {
+            self.local.policies.containers_changed();
+        }
         self.local.policies.follow_docker(heartbeat);
 
         // The plugin redirects the queries of restricted containers that Docker would forward

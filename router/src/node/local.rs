@@ -452,6 +452,7 @@ impl LocalHost {
             self.policies.update(
                 &self.settings.kernel.bridge,
                 &Workloads::new(&self.containers, &self.names, &self.settings),
+                self.docker.ports(),
             );
             self.containers
                 .set_closed(self.policies.resolved().closed_ports());
@@ -473,7 +474,6 @@ impl LocalHost {
             policies.other_interfaces(),
             vips.plan().kernel.clone(),
             self.routes.plan().clone(),
-            policies.docker_ports(),
         );
         let enforcement = policies.enforcement();
         let links = Desired {

@@ -533,16 +533,11 @@ impl DesiredKernel {
         filter.outbound.hidden = rules.is_hidden.then(|| Hidden {
             name_server: rules.local_ports.and_then(|ports| ports.name_server),
             subnets: rules.subnets.routes.keys().copied().collect(),
-            proxied: rules
-                .proxied
-                .iter()
-                .map(|port| (port.protocol as u8, port.port))
-                .collect(),
+            vips: rules.vips.closed.clone(),
             serves_containers: rules
                 .masquerade
                 .as_ref()
                 .is_some_and(|masquerade| masquerade.outward),
-            serves_egress: !rules.vips.egress.is_empty(),
         });
 
         let approved = Vec::from_iter(rules.subnets.approved());

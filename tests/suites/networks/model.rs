@@ -75,6 +75,12 @@ pub(crate) fn expect(network: &Network, flow: Flow) -> Expectation {
     expectation
 }
 
+fn has_pod(containers: &[Container], host: Id) -> bool {
+    containers
+        .iter()
+        .any(|one| one.host == host && one.runtime == Runtime::Cni)
+}
+
 struct Model<'a> {
     network: &'a Network,
     flow: Flow,
@@ -99,7 +105,8 @@ impl Model<'_> {
         {
             expectation.source = path.is_certain.then_some(*source);
         }
-        for server in self.servers() {
+        for mut server in self.servers() {
+            server.is_certain &= !self.may_meet_hidden_owner(&path);
             let may_leave = self.may_leave(&path, &server);
             let passes = |source: &Address| may_leave && self.may_enter(&path, *source, &server);
             let is_chosen =
@@ -165,6 +172,7 @@ impl Model<'_> {
                     .containers_on(host)
                     .find(|container| host_port(container.id) == port)
                 {
+                    Some(container) if self.flow.to.is_overlay() => self.port_at_bridge(container),
                     Some(container) => only(Party::Container(container.id), PORTS[0]),
                     None if self.flow.to.is_overlay() => self.at_bridge(host),
                     None => only(Party::Host(host), port),
@@ -175,22 +183,60 @@ impl Model<'_> {
         }
     }
 
-    /// A host accepts connections at its bridge address only after `weft expose`, or with CNI.
+    /// Whether `weft expose` or a pod has opened a host.
+    fn is_exposed(&self, host: Id) -> bool {
+        self.network.host(host).exposed || has_pod(&self.network.containers, host)
+    }
+
+    fn may_be_exposed(&self, host: Id) -> bool {
+        self.is_exposed(host) || has_pod(&self.network.detached, host)
+    }
+
+    /// Whether an egress IP may take the flow through the overlay to a host that is closed to it.
+    fn may_meet_hidden_owner(&self, path: &Path) -> bool {
+        let Address::Nic(host, lan) = self.flow.to else {
+            return false;
+        };
+        let own = Lan::Front(self.network.host(host).site);
+        let may_own = |source: &Address| matches!(*source, Address::Vip(_, lan) if lan == own);
+        path.sources.iter().any(may_own)
+            && !self.is_exposed(host)
+            && !self.network.is_announced(lan)
+    }
+
+    /// Only an exposed host accepts connections at its bridge address.
     fn at_bridge(&self, host: Id) -> Vec<Server> {
         let party = Party::Host(host);
-        let has_pod = |all: &[Container]| {
-            all.iter()
-                .any(|one| one.host == host && one.runtime == Runtime::Cni)
-        };
-        let is_certain = self.network.host(host).exposed
-            || has_pod(&self.network.containers)
-            || self.flow.client == party;
-        let is_possible = is_certain || has_pod(&self.network.detached);
+        let is_certain = self.is_exposed(host) || self.flow.client == party;
+        let is_possible = is_certain || self.may_be_exposed(host);
         Vec::from_iter(is_possible.then_some(Server {
             party,
             port: self.flow.port,
             is_certain,
         }))
+    }
+
+    /// The same holds for published ports, except for DNAT of what has not crossed the overlay.
+    fn port_at_bridge(&self, container: Container) -> Vec<Server> {
+        let host = container.host;
+        let entry = match self.flow.client {
+            Party::Host(id) => Some(id),
+            Party::Container(id) => Some(self.network.container(id).host),
+            Party::Machine(lan) => self.network.next_hop(lan).map(|hop| hop.id),
+        };
+        let server = Server {
+            party: Party::Container(container.id),
+            port: PORTS[0],
+            is_certain: true,
+        };
+        if entry == Some(host) && !self.is_proxied(&server) {
+            return vec![server];
+        }
+        let behind = |Server { is_certain, .. }| Server {
+            is_certain,
+            ..server
+        };
+        self.at_bridge(host).into_iter().map(behind).collect()
     }
 
     /// The nearest backends are certain to get clients. With `--local`, that needs a single host
@@ -328,7 +374,11 @@ impl Model<'_> {
         }
         let receivers: Vec<Party> = if flow.to == Address::Broadcast {
             flows::parties(network)
-                .filter(|party| !matches!(party, Party::Machine(_)))
+                .filter(|party| match *party {
+                    Party::Container(_) => true,
+                    Party::Host(host) => host == client.host || self.may_be_exposed(host),
+                    Party::Machine(_) => false,
+                })
                 .collect()
         } else {
             self.servers().iter().map(|server| server.party).collect()

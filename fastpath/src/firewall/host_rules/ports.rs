@@ -71,7 +71,7 @@ pub(super) fn table(bridge: &BridgeName, wanted: &HostRules) -> Table {
     let mut prerouting = Vec::new();
     let mut input = Vec::new();
     if wanted.local_ports.is_some() {
-        prerouting.extend(every_port(bridge));
+        prerouting.extend(every_port(bridge, wanted.is_hidden));
     }
     // Frames from checked ports leave the chain here, so its later rules see only the others.
     prerouting.extend(anti_spoofing::ingress_rules());
@@ -100,12 +100,16 @@ pub(super) fn table(bridge: &BridgeName, wanted: &HostRules) -> Table {
 }
 
 /// Returns the rules for every local port, with or without a spoof check.
-fn every_port(bridge: &BridgeName) -> Vec<Rule> {
+fn every_port(bridge: &BridgeName, is_hidden: bool) -> Vec<Rule> {
     let [to_container, to_bridge] = anti_spoofing::shortcuts();
+    // The IP stack forwards only frames for the host's MAC address. But it receives broadcasts, and
+    // with `br_netfilter`, DNAT can divert any frame to it.
+    let mut from_overlay = Rule::new("from another host");
+    if !is_hidden {
+        from_overlay = from_overlay.pkttype_host();
+    }
     vec![
-        // The IP stack forwards no frame of another packet type.
-        Rule::new("from another host")
-            .pkttype_host()
+        from_overlay
             .starts_with(IIFNAME, bridge.uplinks())
             .mark_set(MARK_FROM_OVERLAY)
             .build(),

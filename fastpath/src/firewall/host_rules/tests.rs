@@ -23,7 +23,6 @@ fn desired_state() -> HostRules {
     HostRules {
         is_hidden: false,
         has_kube_proxy: false,
-        proxied: Vec::new(),
         masquerade: Some(Masquerade::new("10.32.0.0/12".parse().unwrap())),
         masquerade6: Some(Masquerade::new("fd00:32::a20:0/108".parse().unwrap())),
         nat: Nat::default(),

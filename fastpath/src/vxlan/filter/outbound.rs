@@ -4,6 +4,11 @@
 //! chain origin {                                    prerouting
 //!   meta mark <overlay> ct state new,established ct direction original ct label set 123
 //!   meta mark <overlay> ct state new,established,related meta mark set 0
+//!   ct state new ct label 123 fib daddr type local jump hidden
+//! }
+//! chain hidden {                                    unless the host is exposed
+//!   ct original ip daddr { <routed subnet>, <VIP> } return
+//!   counter drop
 //! }
 //! chain exit {                                      forwarded from another host to a NIC
 //!   ct status dnat return
@@ -13,8 +18,9 @@
 //! }
 //! chain container {                                 for this host, unless it is exposed
 //!   ct state != new accept
-//!   ip daddr <routed subnet> accept
-//!   counter drop
+//!   ip daddr { <routed subnet>, <VIP> } accept
+//!   ct label 123 counter drop                       also broadcasts and multicasts
+//!   ip daddr <range> counter drop
 //! }
 //! ```
 //!
@@ -28,11 +34,13 @@
 //!
 //! As in `inbound`, a host without an address in the containers' network does not use conntrack.
 
-use std::net::Ipv4Addr;
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::IpNet;
-use weft_nftables::protocol::{TCP, UDP};
-use weft_nftables::{Chain, Rule, Set, Table, state, status};
+use weft_nftables::field::{Field, ICMP_TYPE};
+use weft_nftables::protocol::{ICMPV6, IGMP};
+use weft_nftables::{Chain, IpVersion, Rule, RuleBuilder, Set, Table, state, status};
 use weft_problem::DropReason;
 
 use super::Inbound;
@@ -40,9 +48,12 @@ use crate::drops::{Blame, DropExt as _};
 use crate::pipeline::{self, FROM_OVERLAY, MARK_FROM_OVERLAY, MarkExt as _, marks_of};
 
 const EXIT: &str = "exit";
-/// The sets of [`Hidden::proxied`].
-const PROXIED: [(u8, &str); 2] = [(TCP, "proxied_tcp"), (UDP, "proxied_udp")];
+const HIDDEN: &str = "hidden";
+const VIPS: &str = "vips";
 const DNS_PORT: u16 = 53;
+/// The first and the last ICMPv6 type of MLD and neighbour discovery.
+const MLD_QUERY: u8 = 130;
+const MLD_REPORT_V2: u8 = 143;
 
 /// What may leave the bridge for this host and its NICs.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -60,13 +71,10 @@ pub struct Hidden {
     pub name_server: Option<Ipv4Addr>,
     /// The routed subnets. At an address in one, the host is a machine like any other.
     pub subnets: Vec<IpNet>,
-    /// The IP protocols and ports that Docker publishes. Over IPv6, `docker-proxy` serves them,
-    /// so their packets are for the host itself.
-    pub proxied: Vec<(u8, u16)>,
+    /// The VIPs that it may own. `vip::ingress` closes their unpublished ports.
+    pub vips: BTreeSet<IpAddr>,
     /// Whether its containers have external access, which includes the addresses of its NICs.
     pub serves_containers: bool,
-    /// Whether the same holds for the containers of other hosts, through an egress IP.
-    pub serves_egress: bool,
 }
 
 impl Outbound {
@@ -79,7 +87,25 @@ impl Outbound {
                 .return_(),
         ];
         if inbound.is_gateway {
-            chains.push(("origin".to_owned(), origin()));
+            let mut origin = origin();
+            if let Some(hidden) = &self.hidden {
+                origin.rules.push(
+                    Rule::new("to this host, before DNAT")
+                        .ct_state(state::NEW)
+                        .ct_label(FROM_OVERLAY)
+                        .fib_daddr_local()
+                        .iifname(inbound.bridge.as_str())
+                        .jump(HIDDEN),
+                );
+                exit.push(
+                    Rule::new("to a port forward that matches any address")
+                        .ct_state(state::NEW)
+                        .ct_status(status::DNAT)
+                        .jump(HIDDEN),
+                );
+                chains.push((HIDDEN.to_owned(), hidden.chain()));
+            }
+            chains.push(("origin".to_owned(), origin));
             exit.extend([
                 Rule::new("DNAT").ct_status(status::DNAT).return_(),
                 Rule::new("with a VIP as its source")
@@ -104,7 +130,7 @@ impl Outbound {
         if self.hidden.is_none() || !inbound.is_gateway {
             return Vec::new();
         }
-        let mut rules = Vec::from(accept_proxied());
+        let mut rules = Vec::new();
         for range in &inbound.ranges {
             rules.push(
                 Rule::new(DropReason::NotExposed)
@@ -154,26 +180,46 @@ pub(super) fn exit_rules(inbound: &Inbound) -> Vec<Rule> {
     rules
 }
 
-fn accept_proxied() -> [Rule; 2] {
-    PROXIED.map(|(protocol, set)| {
-        Rule::new("for docker-proxy")
-            .l4proto(protocol)
-            .dport_in(set)
-            .accept()
-    })
+/// Starts the rules that drop the packets of other hosts, without and with a conntrack entry.
+fn closed_to_other_hosts(inbound: &Inbound) -> Vec<RuleBuilder> {
+    let mut rules = vec![Rule::new(DropReason::NotExposed).mark(MARK_FROM_OVERLAY)];
+    if inbound.is_gateway {
+        rules.push(Rule::new(DropReason::NotExposed).ct_label(FROM_OVERLAY));
+    }
+    rules
 }
 
 impl Hidden {
-    /// Whether `table` is the source filter of a hidden host. No other has the `PROXIED` sets.
+    /// Whether `table` is the source filter of a hidden host.
     pub(crate) fn is_in(table: &Table) -> bool {
-        PROXIED.iter().any(|(_, set)| table.sets.contains_key(*set))
+        let mut rules = table.chains.values().flat_map(|chain| &chain.rules);
+        rules.any(|rule| &*rule.comment == DropReason::NotExposed.as_str())
     }
 
     pub(super) fn sets(&self) -> [(String, Set); 2] {
-        PROXIED.map(|(protocol, name)| {
-            let ports = self.proxied.iter().filter(|(other, _)| *other == protocol);
-            (name.to_owned(), Set::ports(ports.map(|(_, port)| *port)))
-        })
+        IpVersion::ALL.map(|ip| (ip.name(VIPS), Set::addresses(ip, &self.vips)))
+    }
+
+    /// Returns the rules that accept a packet if its `destination` is open to other hosts.
+    fn accept_open(&self, destination: fn(IpVersion) -> Field) -> Vec<Rule> {
+        let mut rules = Vec::new();
+        for subnet in &self.subnets {
+            let ip = IpVersion::of(subnet.addr());
+            let rule = Rule::new("in a routed subnet").nfproto(ip);
+            rules.push(rule.eq(destination(ip), *subnet).return_());
+        }
+        for ip in IpVersion::ALL {
+            let rule = Rule::new("to a VIP").nfproto(ip);
+            rules.push(rule.in_set(destination(ip), &ip.name(VIPS)).return_());
+        }
+        rules
+    }
+
+    /// Builds the chain that judges another host's connection by the address that it has dialled.
+    fn chain(&self) -> Chain {
+        let mut rules = self.accept_open(Field::ct_original_daddr);
+        rules.push(Rule::new(DropReason::NotExposed).drop_counted(Blame::Source));
+        Chain::regular(rules)
     }
 
     /// Returns the rules for packets from the bridge to this host.
@@ -184,10 +230,28 @@ impl Hidden {
                 .accept(),
         ];
         if inbound.is_gateway {
-            // Neighbour discovery is untracked.
-            let known = state::ESTABLISHED | state::RELATED | state::UNTRACKED;
+            let known = state::ESTABLISHED | state::RELATED;
             rules.push(Rule::new("no new connection").ct_state(known).accept());
-            rules.extend(accept_proxied());
+        }
+        rules.extend([
+            Rule::new("IGMP").l4proto(IGMP).accept(),
+            Rule::new("MLD or neighbour discovery")
+                .l4proto(ICMPV6)
+                .between(ICMP_TYPE, MLD_QUERY, MLD_REPORT_V2)
+                .accept(),
+        ]);
+        // A broadcast is meant for other containers, so its sender is not blamed.
+        for rule in closed_to_other_hosts(inbound) {
+            rules.push(rule.fib_daddr_not_local().counter().drop());
+        }
+        rules.extend(self.accept_open(IpVersion::destination));
+        for rule in closed_to_other_hosts(inbound) {
+            rules.push(rule.drop_counted(Blame::Source));
+        }
+
+        // The rest is from the host's own containers.
+        if inbound.is_gateway {
+            rules.push(Rule::new("untracked").ct_state(state::UNTRACKED).accept());
         }
         if let Some(address) = self.name_server {
             let server = IpNet::V4(address.into());
@@ -198,9 +262,6 @@ impl Hidden {
                 .fib_daddr_not_local()
                 .accept(),
         );
-        for subnet in &self.subnets {
-            rules.push(Rule::new("in a routed subnet").inet_daddr(*subnet).accept());
-        }
 
         let closed = || Rule::new(DropReason::NotExposed);
         if !self.serves_containers {
@@ -210,9 +271,6 @@ impl Hidden {
         // External access includes the addresses of the host's NICs, but not that of its bridge.
         for range in &inbound.ranges {
             rules.push(closed().inet_daddr(*range).drop_counted(Blame::Source));
-        }
-        if !self.serves_egress {
-            rules.push(closed().ct_label(FROM_OVERLAY).drop_counted(Blame::Source));
         }
         rules
     }
