@@ -308,7 +308,11 @@ impl Containers {
         let has_gateway = gateways.any(|gateway| self.host.has(gateway));
         self.connecting
             .insert(call, (key.clone(), request.answer(&link, &settings)));
-        self.host.outward |= request.outward;
+        if request.outward {
+            // External access alone does not open the host.
+            self.host.is_hidden = self.is_hidden();
+            self.host.outward = true;
+        }
         if request.attachment.is_of_cni() {
             self.host.is_hidden = false;
         }

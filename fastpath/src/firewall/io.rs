@@ -17,7 +17,7 @@ use weft_nftables::{
 use weft_problem::Problem;
 
 use super::conntrack_limits::ConntrackLimits;
-use super::host_rules::HostRules;
+use super::host_rules::{HostRules, Masquerade, masquerade_table_id};
 use super::tables::{OwnTable, Stage, ends_with_router, tables};
 use crate::drops::{Dropped, io::Reading};
 use crate::error::Error;
@@ -327,6 +327,12 @@ impl Firewall {
     pub fn is_host_open(&self) -> bool {
         self.source_filter()
             .is_some_and(|table| !filter::Hidden::is_in(&table))
+    }
+
+    /// Whether the rules in the kernel give containers external access.
+    pub fn masquerades_outward(&self) -> bool {
+        self.observe(&masquerade_table_id(&self.bridge))
+            .is_ok_and(|found| found.table.as_ref().is_some_and(Masquerade::is_outward_in))
     }
 
     /// Whether the kernel has rules that enforce policies. Returns `true` if it cannot be read.

@@ -193,10 +193,10 @@ impl Attachment {
             || link.leased_at > Some(self.since.0)
     }
 
-    /// Whether a CNI runtime has attached it. The Docker plugin also sends CNI ADD, so `pod` alone
-    /// does not tell.
+    /// Whether a CNI runtime has attached it. The Docker and Podman plugins also send CNI ADD, so
+    /// `pod` alone does not tell.
     pub(crate) fn is_of_cni(&self) -> bool {
-        self.pod.is_some() && !self.is_docker()
+        self.pod.is_some() && !self.is_docker() && !self.is_podman()
     }
 
     /// Whether anti-spoofing is on, and the container has a single IPv4 address and a MAC derived

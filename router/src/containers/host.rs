@@ -33,7 +33,7 @@ pub struct HostState {
     /// `weft cni install` or `weft expose`.
     pub outward: bool,
     /// Whether the host refuses new connections from the bridge, although `outward` or a pod would
-    /// open it. Set by `weft hide`, and when external access was enabled only for VIPs.
+    /// open it. Set by `weft hide`, and when external access was enabled only for VIPs or Podman.
     pub is_hidden: bool,
     /// The CNI network of each lease, by allocation id.
     pub leases: BTreeMap<String, String>,

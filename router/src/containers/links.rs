@@ -26,6 +26,8 @@ pub struct KernelFindings {
     pub exposed: Vec<Ipv4Net>,
     /// Whether the firewall accepts new connections at those addresses.
     pub is_open: bool,
+    /// Whether it gives containers external access.
+    pub is_outward: bool,
     /// The MAC address of the bridge, which the last router on this host has derived from its name.
     pub bridge_mac: Option<MacAddr>,
 }
@@ -54,7 +56,10 @@ impl Containers {
         // A bridge without addresses proves nothing, because a reboot leaves none.
         if !found.exposed.is_empty() {
             // Only the kernel remembers `weft expose` after a loss of state.
-            self.host.outward |= found.is_open && self.host.exposed.is_empty();
+            if self.host.exposed.is_empty() && (found.is_open || found.is_outward) {
+                self.host.outward = true;
+                self.host.is_hidden |= !found.is_open;
+            }
             let stale = self
                 .host
                 .exposed

@@ -92,6 +92,7 @@ async fn kernel_findings(fastpath: &Fastpath) -> anyhow::Result<KernelFindings> 
     Ok(KernelFindings {
         exposed: exposed.collect(),
         is_open: fastpath.firewall.is_host_open(),
+        is_outward: fastpath.firewall.masquerades_outward(),
         bridge_mac: bridge.and_then(|link| link.mac),
         links: fastpath.attached_links().await?.into_iter().collect(),
         interfaces: interfaces.into_keys().collect(),

@@ -42,6 +42,8 @@ use crate::pipeline::{self, MarkExt as _, route_marks_of};
 
 /// The name of the nftables set that holds the addresses of this host's containers.
 const HERE: &str = "here";
+/// The comment of the rules for [`Masquerade::outward`].
+const OUTWARD: &str = "containers to external networks";
 
 /// The masquerade settings for one IP version.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -78,6 +80,12 @@ impl Masquerade {
             has_subnet_routes: false,
             here: BTreeSet::new(),
         }
+    }
+
+    /// Whether `table` was built with [`Self::outward`].
+    pub(crate) fn is_outward_in(table: &Table) -> bool {
+        let mut rules = table.chains.values().flat_map(|chain| &chain.rules);
+        rules.any(|rule| &*rule.comment == OUTWARD)
     }
 
     /// Builds the nftables table.
@@ -124,11 +132,7 @@ impl Masquerade {
         }
         if self.outward {
             for range in self.ranges() {
-                rules.push(
-                    Rule::new("containers to external networks")
-                        .with(leaves(range))
-                        .masquerade(),
-                );
+                rules.push(Rule::new(OUTWARD).with(leaves(range)).masquerade());
             }
         } else {
             // The server would reply on its Weft interface, past the DNAT.

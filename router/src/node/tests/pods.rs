@@ -109,6 +109,17 @@ fn the_first_pod_gives_the_host_an_address_which_is_the_gateway_of_all() {
 }
 
 #[test]
+fn a_podman_container_gets_external_access_and_does_not_expose_its_host() {
+    let mut bench = Bench::new();
+    bench.wired(CniAdd {
+        network: weft_api::PODMAN_NETWORK.to_owned(),
+        ..add("c1")
+    });
+    assert!(bench.node.state().host.outward);
+    assert!(bench.node.status(bench.now).exposed.is_empty());
+}
+
+#[test]
 fn after_a_range_change_old_and_new_pods_have_a_gateway_and_masquerade() {
     let mut bench = Bench::new();
     bench.wired(add("old"));
