@@ -174,7 +174,7 @@ numbers! {
     RULE_FROM_CONTAINERS = 676, "Packets from containers skip the next rule";
     RULE_REVERSE_PATH = 677, "`rp_filter` ignores the announcer's mark on a machine's packet";
     RULE_MARKED = 678, "A marked packet goes to its announcer, or to the owner of its egress IP";
-    RULE_BYPASS = 679, "The mesh, the API server and replies to a NIC skip the next rule";
+    RULE_BYPASS = 679, "The mesh, the API server, replies to a NIC and narrower routes skip 680";
     RULE_GUARD = 680, "All else for a remote subnet goes into the overlay, or nowhere";
     RULE_END = 681, "Does nothing; the host's own rules follow";
 }

@@ -47,7 +47,7 @@ pub enum Component {
     SubnetGuard,
     /// The routes that keep packets for the container ranges off the default route.
     RangeGuard,
-    /// The routing rules of other programs that precede ours.
+    /// The routing rules and routes of other programs that compete with ours.
     OtherRoutingRules,
     /// The removal of nftables tables that another version of Weft has left.
     UnknownTables,

@@ -15,6 +15,7 @@
 
 pub(crate) mod forwarding;
 pub(crate) mod io;
+mod overlaps;
 pub(crate) mod routing;
 pub(crate) mod rules;
 
@@ -51,6 +52,8 @@ pub struct SubnetRoutes {
     /// The addresses in this site that a subnet of another site covers. They are treated as
     /// on-link.
     pub neighbours: BTreeSet<IpAddr>,
+    /// The subnets that other sites announce.
+    pub in_other_sites: BTreeSet<IpNet>,
     /// The subnets that the network of this site serves by itself. They are treated as on-link.
     pub served: BTreeSet<IpNet>,
     /// The servers that the router needs in order to start, apart from its own ports on other
@@ -160,20 +163,39 @@ impl SubnetRoutes {
         numbered
     }
 
-    /// Returns the target of each subnet, and of each on-link network within one. The longest
-    /// prefix wins.
+    /// Returns the destinations of the host's static routes that lie within a subnet. At equal
+    /// length the subnet wins.
+    fn narrower_routes(&self, host: &HostRouting) -> BTreeSet<IpNet> {
+        host.specific()
+            .filter(|route| route.is_static && !self.routes.contains_key(&route.destination))
+            .map(|route| route.destination)
+            .filter(|prefix| {
+                longest_match(&self.routes, *prefix).is_some_and(|hop| hop != NextHop::Here)
+            })
+            .collect()
+    }
+
+    /// Returns the target of each subnet, and of each network within one that the host routes by
+    /// itself. The longest prefix wins.
     fn targets(&self, host: &HostRouting) -> BTreeMap<IpNet, Target> {
         let neighbours = self.neighbours.iter().copied().map(IpNet::from);
         let near = IpNet::aggregate(&host.on_link().chain(neighbours).collect());
+        let narrower = self.narrower_routes(host);
         let target = |prefix: &IpNet| {
             let hop = longest_match(&self.routes, *prefix)?;
             // A narrower subnet of another site stays remote within one that this site serves.
-            let is_near =
-                self.served.contains(prefix) || near.iter().any(|network| network.contains(prefix));
+            let is_near = self.served.contains(prefix)
+                || narrower.contains(prefix)
+                || near.iter().any(|network| network.contains(prefix));
             let is_on_link = hop != NextHop::Here && is_near;
             Some((*prefix, Target { hop, is_on_link }))
         };
-        self.routes.keys().chain(&near).filter_map(target).collect()
+        self.routes
+            .keys()
+            .chain(&near)
+            .chain(&narrower)
+            .filter_map(target)
+            .collect()
     }
 
     /// Returns each subnet of this host with each interface that leads into it.

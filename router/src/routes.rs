@@ -608,6 +608,7 @@ impl Routes {
             } else {
                 self.peer_addresses(mesh)
             },
+            in_other_sites: in_other_sites.into_iter().collect(),
             served: self.saved.served.clone(),
             bypass: self.bypass(mesh),
             is_confined: context.containers.are_confined(),

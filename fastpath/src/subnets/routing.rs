@@ -30,12 +30,14 @@ pub(crate) struct Route {
     pub(crate) interface: String,
     /// Whether it is in the main table, and has no gateway.
     pub(crate) is_on_link: bool,
+    /// Whether it is in the main table, and the kernel has not derived it from an address.
+    pub(crate) is_static: bool,
     pub(crate) has_carrier: bool,
 }
 
 impl Route {
     /// VPNs override the default route with two /1 routes.
-    fn is_default(&self) -> bool {
+    pub(super) fn is_default(&self) -> bool {
         self.destination.prefix_len() <= 1
     }
 }
@@ -71,13 +73,16 @@ impl HostRouting {
         subnets.own.iter().map(reach).collect()
     }
 
-    pub(super) fn on_link(&self) -> impl Iterator<Item = IpNet> {
-        let routes = self
-            .routes
+    /// Returns the working routes, except the default ones.
+    pub(super) fn specific(&self) -> impl Iterator<Item = &Route> {
+        self.routes
             .iter()
-            .filter(|route| route.is_on_link && route.has_carrier);
-        routes
-            .filter(|route| !route.is_default())
+            .filter(|route| route.has_carrier && !route.is_default())
+    }
+
+    pub(super) fn on_link(&self) -> impl Iterator<Item = IpNet> {
+        self.specific()
+            .filter(|route| route.is_on_link)
             .map(|route| route.destination)
     }
 
@@ -133,6 +138,7 @@ mod tests {
             destination: net(destination),
             interface: interface.to_owned(),
             is_on_link: interface != "vpn",
+            is_static: interface == "vpn",
             has_carrier: interface != "dead",
         });
         HostRouting {

@@ -88,7 +88,7 @@ codes! {
     /// A sysctl costs containers traffic: it has a harmful value, or the neighbour or conntrack
     /// table that it limits is too small.
     Sysctl = "sysctl" [commands],
-    /// A route of another program overlaps the range of the containers.
+    /// A route of another program overlaps the range of the containers, or a routed subnet.
     RouteOverlap = "route-overlap" [],
     /// A routing rule, such as that of a VPN, keeps this host's packets for containers or a routed
     /// subnet from the bridge.

@@ -21,7 +21,7 @@ use ipnet::IpNet;
 use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_REPLACE};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteType};
-use netlink_packet_route::rule::{RuleAttribute, RuleMessage};
+use netlink_packet_route::rule::RuleMessage;
 
 use crate::error::Error;
 use crate::io::netlink::{Kernel, ask};
@@ -65,7 +65,7 @@ impl Guard {
         let all = all_rules(kernel).await?;
         let ours = all
             .iter()
-            .filter(|rule| rule.attributes.contains(&RuleAttribute::Table(self.table)));
+            .filter(|rule| rules::names_table(rule, self.table));
         self.rules = ours
             .map(|rule| (RoutingRule::read(rule), rule.clone()))
             .collect();
@@ -102,6 +102,7 @@ impl Guard {
         let rules: BTreeMap<_, _> = versions
             .into_iter()
             .flat_map(|is_ipv4| rules::wanted(is_ipv4, subnets, ports, bridge))
+            .chain(rules::for_narrower_routes(subnets, host))
             .map(|rule| (rule.clone(), rule.message(self.table)))
             .collect();
 
@@ -169,11 +170,14 @@ async fn remove(kernel: &Kernel, message: RouteNetlinkMessage) -> Result<(), Err
 
 fn wanted_routes(subnets: &SubnetRoutes, host: &HostRouting) -> BTreeSet<(IpNet, VipOwner)> {
     let mut routes = BTreeSet::<(IpNet, VipOwner)>::new();
+    let narrower = subnets.narrower_routes(host);
     // A prefix sorts after those around it.
     for (prefix, target) in subnets.targets(host) {
         if !target.is_remote() {
-            // It needs a `throw` only where a wider route would capture it.
-            if routes.iter().any(|(wider, _)| wider.contains(&prefix)) {
+            // It needs a `throw` only where a wider route would capture it, and no rule precedes.
+            if !narrower.contains(&prefix)
+                && routes.iter().any(|(wider, _)| wider.contains(&prefix))
+            {
                 routes.insert((prefix, VipOwner::Here));
             }
             continue;

@@ -9,7 +9,9 @@ use ipnet::IpNet;
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::address::AddressScope;
 use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
-use netlink_packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteType};
+use netlink_packet_route::route::{
+    RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteType,
+};
 use rtnetlink::RouteMessageBuilder;
 
 use crate::MacAddr;
@@ -94,7 +96,7 @@ pub(super) async fn foreign_routes(
     kernel: &Kernel,
     messages: &[RouteMessage],
 ) -> Result<BTreeSet<Route>, Error> {
-    let mut by_interface = BTreeMap::<u32, Vec<(IpNet, bool)>>::new();
+    let mut by_interface = BTreeMap::<u32, Vec<(IpNet, bool, bool)>>::new();
     for message in messages
         .iter()
         .filter(|message| message.header.kind == RouteType::Unicast)
@@ -103,8 +105,9 @@ pub(super) async fn foreign_routes(
             continue;
         };
         let mut indices = Vec::from_iter(interface(message));
-        let mut is_on_link =
-            message.header.table == RouteHeader::RT_TABLE_MAIN && !indices.is_empty();
+        let is_main = message.header.table == RouteHeader::RT_TABLE_MAIN;
+        let is_static = is_main && message.header.protocol != RouteProtocol::Kernel;
+        let mut is_on_link = is_main && !indices.is_empty();
         for attribute in &message.attributes {
             match attribute {
                 RouteAttribute::Gateway(_) | RouteAttribute::Via(_) => is_on_link = false,
@@ -118,7 +121,7 @@ pub(super) async fn foreign_routes(
             by_interface
                 .entry(index)
                 .or_default()
-                .push((destination, is_on_link));
+                .push((destination, is_on_link, is_static));
         }
     }
     let mut routes = BTreeSet::new();
@@ -127,11 +130,12 @@ pub(super) async fn foreign_routes(
             continue;
         };
         let has_carrier = link.header.flags.contains(LinkFlags::LowerUp);
-        for (destination, is_on_link) in destinations {
+        for (destination, is_on_link, is_static) in destinations {
             routes.insert(Route {
                 destination,
                 interface: name.clone(),
                 is_on_link,
+                is_static,
                 has_carrier,
             });
         }

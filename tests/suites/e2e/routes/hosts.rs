@@ -11,7 +11,7 @@ use anyhow::{Result, ensure};
 use weft_api::{Client, Request};
 use weft_tests::dns;
 use weft_tests::host::{cluster, first_address};
-use weft_tests::problems::{Code, follow_remedy, wait_problem};
+use weft_tests::problems::{Code, follow_remedy, wait_ended, wait_problem};
 use weft_tests::traffic::{ECHO_PORT, Echo, reaches, tcp_round_trip, wait_reaches};
 use weft_tests::wan::{Edge, Wan};
 use weft_tests::{Container, Fabric, Host, deadline, scenario};
@@ -223,6 +223,51 @@ fn a_vpn_that_diverts_a_subnet_is_reported_and_the_command_helps() -> Result<()>
             })?;
         follow_remedy(&sites.east, Code::RouteDiverted)?;
         sites.approve()
+    })
+}
+
+#[test]
+fn the_longest_prefix_wins_and_a_vanished_route_falls_back_to_the_overlay() -> Result<()> {
+    const INNER: &str = "10.99.1.64/28";
+    scenario(|fabric| {
+        let mut sites = Sites::new(fabric)?;
+        sites.west.terminate()?;
+        sites
+            .west
+            .launch(&["--routed-subnets", &format!("{WEST},{INNER}")])?;
+        sites.approve()?;
+        let east = &mut sites.east;
+        east.expect(&["route", INNER, "west1"])?;
+        let wait_device = |host: &Host, last: u8, device: &str| {
+            let get = format!("route get 10.99.1.{last}");
+            deadline::until_true(&get, SOON, || Ok(host.netns().ip(&get)?.contains(device)))
+        };
+        for (route, winner, device) in [
+            ("10.99.0.0/16 via 10.99.0.254", "take the overlay", "weft"),
+            ("10.99.1.0/24 via 10.99.0.254", "take the overlay", "weft"),
+            ("10.99.1.0/25 via 10.99.0.254", "take the host's", "eth0"),
+            ("10.99.1.0/24 dev eth0", "take the host's", "eth0"),
+        ] {
+            east.netns().ip(&format!("route add {route}"))?;
+            let problem = wait_problem(east, Code::RouteOverlap)?;
+            ensure!(problem.message.contains(winner), "{problem:?}");
+            wait_device(east, 9, device)?;
+            east.netns().ip(&format!("route del {route}"))?;
+            wait_ended(east, Code::RouteOverlap)?;
+        }
+
+        east.netns().ip("route add 10.99.1.0/25 via 10.99.0.254")?;
+        wait_device(east, 100, "eth0")?;
+        wait_device(east, 70, "weft")?;
+        east.kill()?;
+        east.netns().ip("route del 10.99.1.0/25")?;
+        wait_device(east, 100, "weft")?;
+
+        east.launch(&[])?;
+        east.wait_ready()?;
+        east.expect(&["reset", "--force"])?;
+        ensure!(shell(east, ROUTING)? == sites.pristine);
+        Ok(())
     })
 }
 

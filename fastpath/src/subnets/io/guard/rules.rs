@@ -10,6 +10,7 @@
 //! 678:  fwmark <announcer> lookup <its table>                        see `vip::io::routes`
 //! 679:  fwmark <underlay> goto 681
 //! 679:  iif lo ipproto udp sport 6783 goto 681                       and the other mesh ports
+//! 679:  to <narrower route> lookup main suppress_prefixlength <its length - 1>
 //! 680:  lookup <guard>
 //! 681:  nop
 //! ```
@@ -21,7 +22,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use netlink_packet_route::AddressFamily;
-use netlink_packet_route::route::RouteProtocol;
+use netlink_packet_route::route::{RouteHeader, RouteProtocol};
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage, RulePortRange};
 
 use crate::names::BridgeName;
@@ -30,7 +31,8 @@ use crate::pipeline::{
     BRIDGE_BITS, MARK_UNDERLAY, RULE_BYPASS, RULE_END, RULE_FROM_CONTAINERS, RULE_GUARD,
     RULE_MARKED, RULE_REVERSE_PATH, route_marks_of,
 };
-use crate::subnets::SubnetRoutes;
+use crate::subnets::routing::HostRouting;
+use crate::subnets::{SubnetRoutes, longest_match};
 use crate::vip::io::routes::family;
 
 /// A routing rule. Rules sort in the order in which they are added.
@@ -54,6 +56,8 @@ enum Action {
     #[default]
     Nop,
     Goto(u32),
+    /// Takes a route of the main table if its prefix is longer than this.
+    MainIfLonger(u32),
     Lookup,
 }
 
@@ -140,6 +144,56 @@ pub(super) fn wanted(
     rules
 }
 
+/// Returns the rules that let the host's narrower routes precede the guard. If such a route
+/// vanishes, the lookup goes on to the guard. A `throw` would lead to the default route instead.
+pub(super) fn for_narrower_routes(subnets: &SubnetRoutes, host: &HostRouting) -> Vec<RoutingRule> {
+    let mut remote = subnets.targets(host);
+    remote.retain(|_, target| target.is_remote());
+    let mut rules = Vec::new();
+    for route in subnets.narrower_routes(host) {
+        if longest_match(&remote, route).is_none() {
+            continue;
+        }
+        let holes: Vec<IpNet> = remote
+            .keys()
+            .copied()
+            .filter(|subnet| route.contains(subnet))
+            .collect();
+        rules.extend(subtract(route, &holes).into_iter().map(|part| RoutingRule {
+            action: Action::MainIfLonger(route.prefix_len().saturating_sub(1).into()),
+            priority: RULE_BYPASS,
+            is_ipv4: route.addr().is_ipv4(),
+            to: Some(part),
+            ..RoutingRule::default()
+        }));
+    }
+    rules
+}
+
+/// Returns the prefixes that make up `network` without the `holes` in it.
+fn subtract(network: IpNet, holes: &[IpNet]) -> Vec<IpNet> {
+    if holes.contains(&network) {
+        return Vec::new();
+    }
+    if !holes.iter().any(|hole| network.contains(hole)) {
+        return vec![network];
+    }
+    let halves = network
+        .subnets(network.prefix_len() + 1)
+        .into_iter()
+        .flatten();
+    halves.flat_map(|half| subtract(half, holes)).collect()
+}
+
+/// Whether a rule belongs to the guard with this table. One that looks the main table up has the
+/// number as a link group to suppress, in which there is no link.
+pub(super) fn names_table(rule: &RuleMessage, table: u32) -> bool {
+    rule.attributes.contains(&RuleAttribute::Table(table))
+        || rule
+            .attributes
+            .contains(&RuleAttribute::SuppressIfGroup(table))
+}
+
 impl RoutingRule {
     pub(super) fn read(message: &RuleMessage) -> Self {
         let header = &message.header;
@@ -154,6 +208,10 @@ impl RoutingRule {
         for attribute in &message.attributes {
             match attribute {
                 RuleAttribute::Goto(target) => rule.action = Action::Goto(*target),
+                // The kernel reports -1 for a rule that suppresses nothing.
+                RuleAttribute::SuppressPrefixLen(length) if *length != u32::MAX => {
+                    rule.action = Action::MainIfLonger(*length);
+                }
                 RuleAttribute::Priority(priority) => rule.priority = *priority,
                 RuleAttribute::Source(address) => rule.from = network(address, header.src_len),
                 RuleAttribute::Destination(address) => rule.to = network(address, header.dst_len),
@@ -180,7 +238,7 @@ impl RoutingRule {
         let (action, target) = match self.action {
             Action::Nop => (RuleAction::Nop, None),
             Action::Goto(target) => (RuleAction::Goto, Some(target)),
-            Action::Lookup => (RuleAction::ToTable, None),
+            Action::MainIfLonger(_) | Action::Lookup => (RuleAction::ToTable, None),
         };
         message.header.family = family(self.is_ipv4);
         message.header.action = action;
@@ -188,7 +246,6 @@ impl RoutingRule {
         message.header.dst_len = self.to.map_or(0, |to| to.prefix_len());
         let attributes = [
             Some(RuleAttribute::Priority(self.priority)),
-            Some(RuleAttribute::Table(table)),
             // systemd-networkd deletes the rules of every other protocol.
             Some(RuleAttribute::Protocol(RouteProtocol::Kernel)),
             target.map(RuleAttribute::Goto),
@@ -207,6 +264,15 @@ impl RoutingRule {
                 .map(RuleAttribute::DestinationPortRange),
         ];
         message.attributes = attributes.into_iter().flatten().collect();
+        if let Action::MainIfLonger(length) = self.action {
+            message.attributes.extend([
+                RuleAttribute::Table(RouteHeader::RT_TABLE_MAIN.into()),
+                RuleAttribute::SuppressPrefixLen(length),
+                RuleAttribute::SuppressIfGroup(table),
+            ]);
+        } else {
+            message.attributes.push(RuleAttribute::Table(table));
+        }
         message
     }
 }

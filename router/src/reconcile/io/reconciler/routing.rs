@@ -55,7 +55,8 @@ pub(super) async fn keep_guard(
 
     if problems.of(Component::SubnetGuard).is_none() {
         let diverted = fastpath.subnets.diverted(&rules.subnets, routing).await;
-        let found = diverted.unwrap_or_else(|error| vec![error.into()]);
+        let mut found = diverted.unwrap_or_else(|error| vec![error.into()]);
+        found.extend(rules.subnets.overlaps(routing));
         problems.set(Component::OtherRoutingRules, found);
     }
 }
