@@ -197,7 +197,8 @@ pub const ANNOUNCER_LABELS: u16 = 96;
 numbers! {
     /// The other conntrack labels.
     LABELS: Label;
-    FROM_OVERLAY = Label(123), "The connection came from another host, through the overlay";
+    FROM_GUEST = Label(122), "The connection goes from a guest of this host to a remote subnet";
+    FROM_OVERLAY = Label(123), "It came from another host, through the overlay";
     BY_NIC = Label(124), "It came from a remote subnet, by a NIC";
     BY_ANNOUNCER = Label(125), "It came from a routed subnet, through the overlay";
     HAIRPIN = Label(126), "It is masqueraded, so that its replies pass the DNAT";

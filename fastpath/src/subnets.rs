@@ -29,6 +29,7 @@ use crate::MacAddr;
 use crate::names::{BridgeName, stable_hash};
 use crate::nat::{HostPort, Protocol};
 use crate::pipeline::{ANNOUNCER_LABELS, route_marks_of};
+use crate::policy::secondary::GATEWAY_BRIDGE;
 use routing::HostRouting;
 
 /// The low bits of a packet mark number its next hop: `HERE` for this host's own subnets, `NOWHERE`
@@ -64,6 +65,8 @@ pub struct SubnetRoutes {
     pub peers: BTreeSet<IpAddr>,
     /// The bridges of other programs on which our containers have ports.
     pub other_bridges: BTreeSet<String>,
+    /// The bridges on which one of our containers escapes its policies, and could pose as a guest.
+    pub unenforced_bridges: BTreeSet<String>,
     /// Maps each source address that our containers use on those bridges to their Weft address.
     pub clients: BTreeMap<IpAddr, IpAddr>,
     /// Whether containers may reach only these subnets through this host, because it gives them no
@@ -198,6 +201,18 @@ impl SubnetRoutes {
             .collect()
     }
 
+    /// Returns the bridges whose guests may reach remote subnets, with their networks. A new port
+    /// of Docker's gateway bridge is one of our containers, and a default route leads to strangers.
+    fn guests<'a>(&self, host: &'a HostRouting) -> BTreeMap<&'a String, &'a BTreeSet<IpNet>> {
+        let mut guests = BTreeMap::from_iter(&host.guests);
+        guests
+            .retain(|name, _| *name != GATEWAY_BRIDGE && !self.unenforced_bridges.contains(*name));
+        for route in host.routes.iter().filter(|route| route.is_default()) {
+            guests.remove(&route.interface);
+        }
+        guests
+    }
+
     /// Returns each subnet of this host with each interface that leads into it.
     pub(crate) fn own_links<'a>(
         &'a self,
@@ -219,6 +234,7 @@ pub(crate) struct Bypassing {
     is_remote: BTreeMap<IpNet, bool>,
     ranges: Vec<IpNet>,
     masqueraded: Vec<IpNet>,
+    guests: Vec<IpNet>,
 }
 
 impl Bypassing {
@@ -229,6 +245,12 @@ impl Bypassing {
                 .map(|(prefix, target)| (prefix, target.is_remote()))
                 .collect(),
             ranges: subnets.ranges.clone(),
+            guests: subnets
+                .guests(host)
+                .into_values()
+                .flatten()
+                .copied()
+                .collect(),
             masqueraded: if subnets.masquerades {
                 subnets.own.keys().copied().collect()
             } else {
@@ -241,13 +263,18 @@ impl Bypassing {
         longest_match(&self.is_remote, address.into()) == Some(true)
     }
 
-    /// Whether a flow that now takes a route was masqueraded for the default route.
+    /// Whether a flow that now takes a route still has its source for the default route.
     pub(crate) fn predates_route(&self, flow: &Flow, subnets: &SubnetRoutes) -> bool {
         let client = flow.client.ip();
         let takes_routes = subnets.clients.contains_key(&client)
             || covers(self.ranges.iter().chain(subnets.own.keys()), client);
         let is_masqueraded = flow.source != client && !covers(&self.ranges, flow.source);
-        takes_routes && is_masqueraded && self.is_remote(flow.server.ip())
+        let is_stale = if takes_routes {
+            is_masqueraded
+        } else {
+            covers(&self.guests, client) && !covers(&self.ranges, flow.source)
+        };
+        is_stale && self.is_remote(flow.server.ip())
     }
 
     /// Whether a flow may have arrived while the table was missing, and so lacks its label or its

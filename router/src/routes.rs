@@ -645,6 +645,11 @@ impl Routes {
                 plan.clients.extend(own.iter().map(|own| (*own, *own)));
             }
         }
+        let bridges = others.bridges.values().flatten();
+        plan.unenforced_bridges = bridges
+            .filter(|bridge| !plan.other_bridges.contains(*bridge))
+            .cloned()
+            .collect();
     }
 
     /// Returns the addresses that the hosts of this site have in this host's subnets.

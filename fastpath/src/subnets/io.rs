@@ -78,6 +78,11 @@ impl RouteKeeper {
             .iter()
             .filter_map(|(name, nic)| Some((name.clone(), nic.bridge_mac?)));
         Arc::make_mut(host).bridges = bridges.collect();
+        Arc::make_mut(host).guests = if host.has_subnets && !host.bridges.is_empty() {
+            observe::guests(&self.kernel, &interfaces).await?
+        } else {
+            BTreeMap::new()
+        };
         let inputs = Some((interfaces, subnets.prefixes().collect()));
         if self.dumped_for != inputs {
             self.dumped_for = None;

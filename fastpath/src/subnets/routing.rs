@@ -19,6 +19,9 @@ pub struct HostRouting {
     pub(crate) routes: BTreeSet<Route>,
     /// The MAC address of each bridge of another program on which the host has an address.
     pub(crate) bridges: BTreeMap<String, MacAddr>,
+    /// The networks of those bridges that hold only *guests*: containers and virtual machines
+    /// outside Weft. They are read only while there are routed subnets.
+    pub(crate) guests: BTreeMap<String, BTreeSet<IpNet>>,
     /// The interfaces that forward only because Weft has enabled that.
     pub(crate) opened: BTreeSet<Forwarding>,
 }

@@ -16,6 +16,7 @@
 //!     iifgroup <ours> goto select
 //!     iifname @bridges ip saddr @clients-4 goto select           Docker's second interface
 //!     ip saddr <subnet of this host> iifname <its NIC> goto machine
+//!     iifname @guests ip daddr @remote-4 ct label set 122        masqueraded, and takes the guard
 //!   }
 //!   chain own-replies { ct direction reply goto replies }
 //!   chain by-nic  { ct direction original ct label set 124 }
@@ -54,12 +55,15 @@ use super::{HERE, NOWHERE, NextHop, SubnetRoutes, mark};
 use crate::MacAddr;
 use crate::names::{BridgeName, GROUP, table_name};
 use crate::nat::Reserved;
-use crate::pipeline::{self, BY_ANNOUNCER, BY_NIC, MARK_UNDERLAY, MarkExt as _, route_marks_of};
+use crate::pipeline::{
+    self, BY_ANNOUNCER, BY_NIC, FROM_GUEST, MARK_UNDERLAY, MarkExt as _, route_marks_of,
+};
 use crate::vip::DesiredVips;
 use crate::vip::egress::{marked, suppress_redirects};
 
 const WHAT: &str = "subnet routes";
 const BRIDGES: &str = "bridges";
+const GUESTS: &str = "guests";
 /// The TCP flag.
 const SYN: u8 = 2;
 
@@ -165,6 +169,7 @@ impl SubnetRules<'_> {
     fn add_sets(&self, table: &mut Table) {
         let Self { subnets, host, .. } = self;
         table.add_set(BRIDGES, Set::interfaces(&subnets.other_bridges));
+        table.add_set(GUESTS, Set::interfaces(subnets.guests(host).into_keys()));
         let peers = &subnets.peers | &self.vips.closed;
         let targets = subnets.targets(host);
         for ip in IpVersion::ALL {
@@ -236,10 +241,11 @@ impl SubnetRules<'_> {
             );
         }
         rules.extend(self.dispatch_machines());
+        rules.extend(IpVersion::ALL.map(label_guest));
         rules
     }
 
-    /// Returns the last rules of `prerouting`, for packets from the subnets of this host.
+    /// Returns the rules of `prerouting` for packets from the subnets of this host.
     fn dispatch_machines(&self) -> Vec<Rule> {
         let mut rules = Vec::new();
         let mut links = Vec::from_iter(self.subnets.own_links(self.host));
@@ -445,6 +451,12 @@ impl SubnetRules<'_> {
     /// Returns the rules that give a connection a source to which its replies can return.
     fn translations(&self) -> Vec<Rule> {
         let mut rules = self.client_translations();
+        rules.push(
+            Rule::new("from a guest")
+                .ct_label(FROM_GUEST)
+                .oifgroup(GROUP)
+                .masquerade(),
+        );
         // After a failover, the packet may belong to a connection that a machine opened through
         // another announcer.
         rules.push(
@@ -601,6 +613,18 @@ impl SubnetRules<'_> {
     fn mark(&self, number: u16) -> u32 {
         mark(self.bridge, number)
     }
+}
+
+/// Returns the rule that admits a guest's connection to a remote subnet, if the host forwards for
+/// that guest by itself.
+fn label_guest(ip: IpVersion) -> Rule {
+    Rule::new("from a guest")
+        .ct_state(state::NEW)
+        .iifname_in(GUESTS)
+        .iifname_not_in(&ip.name("limited"))
+        .with(is_to_remote(ip))
+        .ct_label_set(FROM_GUEST)
+        .build()
 }
 
 /// Returns the rules for packets that come from a remote subnet by the underlay.

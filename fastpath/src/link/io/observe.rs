@@ -138,7 +138,7 @@ fn read(messages: &[LinkMessage]) -> Observed {
 }
 
 /// The index of the bridge that an interface is a port of.
-fn controller_of(message: &LinkMessage) -> Option<u32> {
+pub(crate) fn controller_of(message: &LinkMessage) -> Option<u32> {
     let mut attributes = message.attributes.iter();
     attributes.find_map(|attribute| match attribute {
         LinkAttribute::Controller(index) => Some(*index),
@@ -272,7 +272,7 @@ pub(super) fn seen(message: &LinkMessage) -> Seen {
     seen
 }
 
-fn kind_of(message: &LinkMessage) -> Option<&InfoKind> {
+pub(crate) fn kind_of(message: &LinkMessage) -> Option<&InfoKind> {
     info_of(message).iter().find_map(|info| match info {
         LinkInfo::Kind(kind) => Some(kind),
         _ => None,

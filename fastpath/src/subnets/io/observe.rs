@@ -18,11 +18,15 @@ use crate::MacAddr;
 use crate::error::Error;
 use crate::io::netlink::{Kernel, all};
 use crate::io::routes::{destination, interface};
-use crate::link::io::observe::{address_of, mac_of, name_of};
+use crate::link::io::observe::{address_of, controller_of, kind_of, mac_of, name_of};
 use crate::names::GROUP;
 use crate::subnets::SubnetRoutes;
 use crate::subnets::routing::Route;
 use crate::vip::io::vip_mark;
+
+/// How runtimes and hypervisors name the veths of their guests. Any other veth may lead to a LAN,
+/// as `eth0` does on a host that is itself a container.
+const GUEST_VETHS: [&str; 5] = ["veth", "vnet", "tap", "vb-", "fwpr"];
 
 /// An interface on which the host has an address.
 #[derive(PartialEq, Eq)]
@@ -66,6 +70,39 @@ pub(super) async fn interfaces(kernel: &Kernel) -> Result<BTreeMap<String, Inter
         );
     }
     Ok(found)
+}
+
+/// Returns the networks of each bridge among `interfaces` that holds no NIC.
+pub(super) async fn guests(
+    kernel: &Kernel,
+    interfaces: &BTreeMap<String, Interface>,
+) -> Result<BTreeMap<String, BTreeSet<IpNet>>, Error> {
+    let links = all("interfaces", "list", || {
+        kernel.handle.link().get().execute()
+    })
+    .await?;
+    let with_nic: BTreeSet<u32> = links
+        .iter()
+        .filter(|link| is_nic(link))
+        .filter_map(controller_of)
+        .collect();
+    let bridges = interfaces
+        .iter()
+        .filter(|(_, one)| one.bridge_mac.is_some() && !with_nic.contains(&one.index))
+        .map(|(name, one)| (name.clone(), one.addresses.clone()));
+    Ok(bridges.collect())
+}
+
+/// Whether a bridge port may lead to other machines.
+fn is_nic(port: &LinkMessage) -> bool {
+    let name = name_of(port).unwrap_or_default();
+    match kind_of(port) {
+        Some(InfoKind::Veth) => !GUEST_VETHS.iter().any(|prefix| name.starts_with(prefix)),
+        // ZeroTier's TAP devices are no virtual machines.
+        Some(InfoKind::Tun) => name.starts_with("zt"),
+        Some(InfoKind::Dummy) => false,
+        _ => true,
+    }
 }
 
 /// Returns the routes that overlap a subnet, and all those of one `table`.

@@ -12,6 +12,7 @@
 //!   ct status dnat accept                      # VIPs, host ports and Kubernetes services
 //!   ct state related accept
 //!   meta mark <egress> accept                  # from another bridge to the owner of an egress VIP
+//!   ct label 122 accept                        # from a guest of the host to a remote subnet
 //!   ip saddr <routed subnet> accept
 //!   counter drop
 //! }
@@ -38,7 +39,7 @@ use weft_problem::DropReason;
 
 use crate::drops::{Blame, DropExt as _};
 use crate::names::BridgeName;
-use crate::pipeline::{MarkExt as _, marks_of, route_marks_of};
+use crate::pipeline::{FROM_GUEST, MarkExt as _, marks_of, route_marks_of};
 
 /// The name of the chain.
 pub(super) const CHAIN: &str = "inbound";
@@ -115,7 +116,7 @@ impl Inbound {
 
     /// Returns the rules that accept the packets that a container or the administrator has asked
     /// for.
-    fn requested(&self) -> [Rule; 4] {
+    fn requested(&self) -> [Rule; 5] {
         [
             Rule::new("reply").ct_reply().accept(),
             Rule::new("DNAT").ct_status(status::DNAT).accept(),
@@ -124,6 +125,9 @@ impl Inbound {
                 .accept(),
             Rule::new("to the owner of a VIP")
                 .mark_prefix(marks_of(&self.bridge))
+                .accept(),
+            Rule::new("from a guest to a remote subnet")
+                .ct_label(FROM_GUEST)
                 .accept(),
         ]
     }
