@@ -14,12 +14,11 @@ impl SubnetRoutes {
     pub fn overlaps(&self, host: &HostRouting) -> Vec<Problem> {
         let targets = self.targets(host);
         let report = |subnet: &IpNet| {
-            let is_elsewhere = self.in_other_sites.contains(subnet);
             let overlaps = host.specific().filter_map(|route| {
                 let shared = intersection(*subnet, route.destination)?;
                 let is_remote = longest_match(&targets, shared).is_some_and(Target::is_remote);
-                // What the host still reaches within its own site is the very same network.
-                (is_elsewhere || is_remote).then_some((is_remote, shared, route))
+                (is_remote || self.is_hidden_by(subnet, route, host))
+                    .then_some((is_remote, shared, route))
             });
             let (is_remote, shared, route) = overlaps.min()?;
             Some(overlap(*subnet, route, shared, is_remote))
@@ -30,6 +29,18 @@ impl SubnetRoutes {
             .filter_map(|(subnet, _)| report(subnet))
             .take(REPORT_LIMIT)
             .collect()
+    }
+
+    /// Whether a winning route leads to another network than the subnet. The host's own LAN does
+    /// not count: either this site announces it, or the router reports `route-conflict`.
+    fn is_hidden_by(&self, subnet: &IpNet, route: &Route, host: &HostRouting) -> bool {
+        if !route.is_on_link {
+            return !self.served.contains(subnet);
+        }
+        let is_shared = |address| subnet.contains(address) && route.destination.contains(address);
+        let is_elsewhere =
+            self.in_other_sites.contains(subnet) || host.guests.contains_key(&route.interface);
+        is_elsewhere && !self.neighbours.iter().any(is_shared)
     }
 }
 
