@@ -8,7 +8,7 @@ mod neighbours;
 mod ranges;
 mod underlay;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -41,6 +41,8 @@ pub struct Prerequisites {
     /// Whether `guard_ranges` has removed the routes that earlier runs left for other container
     /// ranges. That dumps all routes, so it is done only once.
     has_pruned_ranges: bool,
+    /// The interfaces that `underlay` has left out, each with the reason that it has logged.
+    skipped: BTreeMap<String, &'static str>,
     neighbours: NeighbourTable,
     neighbours6: NeighbourTable,
 }
@@ -52,6 +54,7 @@ impl Prerequisites {
             kernel,
             nics: Nics::default(),
             has_pruned_ranges: false,
+            skipped: BTreeMap::new(),
             neighbours: NeighbourTable::default(),
             neighbours6: NeighbourTable::default(),
         }

@@ -65,7 +65,7 @@ pub(super) async fn restore(
     node.set_clock(clock::unix_time(), clock::now());
     node.restore_pods(&store.pods());
     node.adopt_kernel(&found, clock::now());
-    let underlay = resources.fastpath.inspector().underlay().await?;
+    let underlay = resources.fastpath.prerequisites.underlay().await?;
     node.handle_underlay(&underlay, clock::now());
     node.find_own_addresses(
         |peer| host::address_towards(peer, resources.listen.ip()),

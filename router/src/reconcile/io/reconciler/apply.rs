@@ -241,7 +241,7 @@ async fn write_links(
         .flat_map(|report| &report.changes.links)
         .any(|change| has_entries(change.link()));
     status.problems.set(Component::Bridge, result.err());
-    if let Ok(underlay) = fastpath.inspector().underlay().await {
+    if let Ok(underlay) = fastpath.prerequisites.underlay().await {
         status.underlay = Some(underlay);
     }
     status.links = fastpath.attached_links().await.ok().map(Vec::from_iter);
