@@ -60,7 +60,7 @@ impl Peers {
             .owners()
             .map(|owner| (owner, owner.to_string()));
         let without_record = Vec::from_iter(owners.chain(members.iter().cloned()));
-        let peer = naming::resolve_departed(mesh, name, &without_record)?;
+        let peer = naming::resolve_departed(mesh, name, &without_record, removal.force)?;
 
         self.check_removable(peer, name, removal, now)?;
         self.remove_checked(peer, name, members, removal, now)

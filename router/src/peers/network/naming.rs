@@ -14,11 +14,13 @@ pub(crate) fn resolve(mesh: &Mesh, name: &str) -> Result<PeerName, ApiError> {
 /// Finds the router that `weft peer remove` means. `others` have no record, but a nickname.
 ///
 /// A reinstalled host has the nickname of its former self. So a router with a record goes first,
-/// because `weft peer list` shows it, and an unreachable one before one that runs.
+/// because `weft peer list` shows it, and an unreachable one before one that runs. With
+/// `force`, either may be meant, so the nickname is ambiguous.
 pub(crate) fn resolve_departed(
     mesh: &Mesh,
     name: &str,
     others: &[(PeerName, String)],
+    force: bool,
 ) -> Result<PeerName, ApiError> {
     let mut found = find_matches(mesh, name, others);
     let rank = |peer: &PeerName| {
@@ -27,7 +29,7 @@ pub(crate) fn resolve_departed(
         (is_unlisted, is_running)
     };
     let best = found.iter().map(rank).min();
-    found.retain(|peer| Some(rank(peer)) == best);
+    found.retain(|peer| force || Some(rank(peer)) == best);
     unique_match(mesh, name, &found)
 }
 

@@ -279,6 +279,7 @@ fn a_nickname_of_two_hosts_means_the_dead_one_only_for_a_removal() -> Result<()>
         member.join(admin, "")?;
         admin.says("route 192.0.2.0/24 host2", 1, "ambiguous")?;
         admin.wait_peers(&["host2"])?;
+        admin.says("peer remove --force host2", 1, "ambiguous")?;
         admin.says("peer remove host2", 0, &old)?;
         member.wait_healthy()?;
         admin.says("peer remove --force host2", 0, &member.host().peer_name()?)?;
