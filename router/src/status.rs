@@ -85,7 +85,8 @@ impl Overview<'_> {
             } else {
                 bridge_addresses
             },
-            confined: self.containers.are_confined(),
+            confined: self.containers.are_confined()
+                || (self.containers.is_hidden() && !self.containers.host().outward),
             drops: drops::unintended(self.observed),
             container_drops: self.container_drops().list(),
             bridge: self.settings.kernel.bridge.to_string(),

@@ -299,6 +299,9 @@ pub struct Peer {
     /// The host's addresses on its bridge.
     #[serde(default)]
     pub bridge_addresses: Vec<IpAddr>,
+    /// Whether the host accepts new connections at these addresses.
+    #[serde(default)]
+    pub exposed: bool,
 }
 
 /// A problem of another host. The status of that host has the message and the remedy.

@@ -77,6 +77,14 @@ pub(super) fn run(context: &mut Context<'_>, to: &str, count: u32) -> Result<Exi
         return Err(ApiError::failed(text).into());
     }
     if summary.received == 0 {
+        let is_hidden = |peer: &weft_api::Peer| {
+            !peer.exposed && address.is_some_and(|address| peer.bridge_addresses.contains(&address))
+        };
+        if status::get(context)?.peers.iter().any(is_hidden) {
+            let peer = &summary.peer;
+            let text = format!("no reply from {to}: {peer} is not exposed; use `weft ping {peer}`");
+            return Err(ApiError::failed(text).into());
+        }
         let path_text = match summary.datapath {
             Some(_) => format!(" over {}", summary.path_text()),
             None if summary.is_remote => {

@@ -77,7 +77,7 @@ fn drop_at(host: &Host, hook: &str, condition: &str) -> Result<()> {
 fn each_broken_path_is_found_and_no_other() -> Result<()> {
     with_cluster(|_, hosts| {
         expect(&hosts[0], ["ok"; 5])?;
-        expect(&hosts[1], ["skipped", "ok", "ok", "skipped", "ok"])?;
+        expect(&hosts[1], ["ok", "ok", "ok", "skipped", "ok"])?;
         for (hook, condition, wanted) in [
             (
                 "input",

@@ -40,7 +40,6 @@ const OFFLOAD_ADVICE: &str = "unless a firewall drops it, a NIC's checksum offlo
                               tx-udp_tnl-csum-segmentation off tx off`, or set `no-fastpath`";
 const FIREWALL_ADVICE: &str = "fix the problems above first, then look for a rule that drops the \
                                packets in `nft list ruleset`";
-const NOT_EXPOSED: &str = "this host has no address on the bridge; run `weft expose` to add one";
 
 /// Runs all packet checks and returns their results, or the reason why they were skipped. `outside`
 /// is the external address to ping; it defaults to the host's default gateway.
@@ -137,15 +136,20 @@ struct Checks<'a> {
 }
 
 impl Checks<'_> {
-    /// Pings the host from the container, and if that fails, the container from the host.
+    /// Pings an exposed host from the container, and failing that, the container from the host.
     fn host(&self, mut host_pinger: Pinger) -> io::Result<Finding> {
-        let Some(host) = self.status.exposed.iter().find_map(|net| ipv4(net.addr())) else {
-            return Ok(Finding::skipped(HOST, NOT_EXPOSED));
+        let addresses = &self.status.peer.bridge_addresses;
+        let Some(host) = addresses.iter().copied().find_map(ipv4) else {
+            return Ok(Finding::skipped(
+                HOST,
+                "this host waits for its bridge address",
+            ));
         };
+        let is_exposed = !self.status.exposed.is_empty();
         if self.is_denied(self.name, host.into(), "icmp") {
             return Ok(denied(HOST));
         }
-        if Pinger::new()?.first_to_reply(&[host])?.is_some() {
+        if is_exposed && Pinger::new()?.first_to_reply(&[host])?.is_some() {
             return Ok(Finding::passed(
                 HOST,
                 format!("a container can ping {host}"),
@@ -153,6 +157,7 @@ impl Checks<'_> {
         }
         let own: Vec<Ipv4Addr> = self.addresses.iter().copied().filter_map(ipv4).collect();
         Ok(match host_pinger.first_to_reply(&own)? {
+            Some(_) if !is_exposed => Finding::passed(HOST, "this host can ping a container"),
             // A host firewall may well be meant to keep containers out.
             Some(_) => Finding::passed(
                 HOST,
@@ -323,7 +328,10 @@ impl Checks<'_> {
 
     fn outside(&self, target: Option<Ipv4Addr>, mut host_pinger: Pinger) -> io::Result<Finding> {
         if self.status.peer.bridge_addresses.is_empty() || self.status.confined {
-            return Ok(Finding::skipped(OUTSIDE, NOT_EXPOSED));
+            return Ok(Finding::skipped(
+                OUTSIDE,
+                "Weft gives containers no external access on this host",
+            ));
         }
         let Some(target) = target else {
             return Ok(Finding::skipped(

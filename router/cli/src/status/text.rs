@@ -115,11 +115,20 @@ pub(super) fn peers(status: &Status) -> String {
     let mut table = Table::new([
         "NICKNAME", "ID", "ADDRESS", "ROLE", "SITE", "PATH", "VERSION",
     ]);
+    let mut legend = "";
+    let mut address = |all: &[std::net::IpAddr], is_exposed: bool| match all.first() {
+        Some(address) if !is_exposed => {
+            legend =
+                "\n  An address in parentheses is not exposed, and accepts no new connections.\n";
+            format!("({address})")
+        }
+        first => or_nothing(first),
+    };
     let own = &status.peer;
     table.row([
         own.nickname.clone(),
         own.name.clone(),
-        or_nothing(own.bridge_addresses.first()),
+        address(&own.bridge_addresses, !status.exposed.is_empty()),
         own.role.to_string(),
         own.site.clone(),
         "local".to_owned(),
@@ -134,7 +143,7 @@ pub(super) fn peers(status: &Status) -> String {
         table.row([
             peer.nickname.clone(),
             peer.name.clone(),
-            or_nothing(peer.bridge_addresses.first()),
+            address(&peer.bridge_addresses, peer.exposed),
             peer.role.to_string(),
             peer.site.clone(),
             path,
@@ -144,7 +153,7 @@ pub(super) fn peers(status: &Status) -> String {
     if peers.iter().all(|peer| peer.site == own.site) {
         table.hide(&["SITE"]);
     }
-    table.render(&[]) + &peer_notes(status, &peers) + &remote_sites(status, &peers)
+    table.render(&[]) + legend + &peer_notes(status, &peers) + &remote_sites(status, &peers)
 }
 
 /// Formats the footnotes of the table of peers.

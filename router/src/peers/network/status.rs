@@ -217,6 +217,9 @@ fn peer(
         sent_bytes: sleeve.map(|session| session.sent_bytes),
         received_bytes: sleeve.map(|session| session.received_bytes),
         bridge_addresses: Vec::from_iter(network.bridge(record.name).unwrap_or_default().addresses),
+        exposed: network
+            .bridge(record.name)
+            .is_some_and(|bridge| bridge.is_exposed),
         address: network
             .forwarding
             .address(record.name)

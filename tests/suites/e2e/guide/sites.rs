@@ -91,7 +91,7 @@ fn log_in(client: &Machine, server: &Machine) -> Result<()> {
     ))?;
     let (address, _) = deadline::until("the address is listed", Duration::from_secs(20), || {
         let column = client.shell(&format!(
-            "weft peer list | awk '$1 == \"{name}\" {{ print $3; exit }}'"
+            "weft peer list | awk '$1 == \"{name}\" {{ print $3; exit }}' | tr -d '()'"
         ))?;
         Ok(column.trim().parse::<Ipv4Addr>().ok())
     })?;

@@ -52,6 +52,7 @@ pub(crate) fn status() -> Status {
         address: None,
         relay_reason: None,
         bridge_addresses: vec![[10, 47, 255, 0].into()],
+        exposed: true,
         version: Some("0.1.0".to_owned()),
         name: name.to_owned(),
         nickname: nickname.to_owned(),
@@ -188,6 +189,10 @@ fn each_section_has_a_table() {
   host6     9999aaaabbbbcccc  10.47.255.0  member  none       0.1.0
 ";
     assert_eq!(peers(&status()), expected);
+    let mut hidden = status();
+    hidden.peers[0].exposed = false;
+    assert_eq!(peers(&hidden).matches("(10.47.255.0)").count(), 1);
+    assert!(peers(&hidden).contains("not exposed"));
     let expected = "  State       ready
   Range       10.32.0.0/12
   Owned here  524288
