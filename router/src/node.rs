@@ -101,6 +101,9 @@ impl Node {
         let settings = Arc::new(config.settings());
         let mut observed = Observations::new(state.launch.incarnation);
         observed.kube_updated = config.policies.awaits_kubernetes.then_some(now);
+        if let Some(saved) = &state.ipam {
+            state.host.note_range(saved.range, &settings);
+        }
 
         let peers = PeersConfig {
             mesh: MeshConfig {

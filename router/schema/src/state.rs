@@ -198,6 +198,8 @@ pub struct HostState {
     // 53 is reserved.
     #[prost(bool, tag = "54")]
     pub is_hidden: bool,
+    #[prost(bytes, repeated, tag = "55")]
+    pub outdated: Vec<Vec<u8>>,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]

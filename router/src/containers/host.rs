@@ -41,6 +41,9 @@ pub struct HostState {
     pub listed: LeaseList,
     /// The bridge addresses that were given up as duplicates, until each has a replacement.
     pub to_replace: Vec<Ipv4Net>,
+    /// The bridge addresses that have the prefix of an earlier range, until they have followed the
+    /// present one.
+    pub outdated: Vec<Ipv4Net>,
     /// Whether Docker had a Weft network when `weft-docker` last reported. The plugin is then
     /// expected after a reboot.
     pub has_docker_networks: bool,
@@ -73,9 +76,45 @@ impl HostState {
         self.outward && !self.exposed.is_empty()
     }
 
-    /// Whether the bridge has no address, and waits for no replacement of a duplicate.
-    pub(crate) fn is_unnumbered(&self) -> bool {
-        self.exposed.is_empty() && self.to_replace.is_empty()
+    /// Marks the bridge addresses of the previous run's range, if that is not the present one.
+    pub(crate) fn note_range(&mut self, previous: Ipv4Net, settings: &Settings) {
+        if settings.range != Some(previous) {
+            let of_previous = self.exposed.iter().filter(|net| net.trunc() == previous);
+            self.outdated.extend(of_previous);
+        }
+    }
+
+    /// Gives the outdated bridge addresses the prefix of the range, or removes those outside it.
+    /// One stays as it is while it is the gateway for any of the `local` containers' addresses.
+    pub(crate) fn follow_range(
+        &mut self,
+        local: &[Ipv4Net],
+        addresses: &mut Addresses,
+        settings: &Settings,
+        now: Instant,
+    ) {
+        let is_current = |net: &Ipv4Net| settings.range.is_some_and(|range| range.contains(net));
+        for old in std::mem::take(&mut self.outdated) {
+            if local
+                .iter()
+                .any(|net| old.contains(net) && !is_current(net))
+            {
+                self.outdated.push(old);
+                continue;
+            }
+            if let Some(at) = self.exposed.iter().position(|net| *net == old) {
+                if is_current(&old.addr().into()) {
+                    self.exposed[at] = settings.with_length(&[old.addr()])[0];
+                } else {
+                    tracing::info!(address = %old, "removed the bridge address of a former range");
+                    self.exposed.remove(at);
+                    addresses.release(EXPOSE_ID, Some(old.addr()), now);
+                }
+            }
+            if self.lacks_address_in_range(settings) {
+                self.outdated.push(old);
+            }
+        }
     }
 
     pub(super) fn has(&self, address: IpAddr) -> bool {

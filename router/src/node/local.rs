@@ -220,19 +220,30 @@ impl LocalHost {
             .allocator
             .as_ref()
             .is_some_and(|ipam| ipam.cluster().is_some());
-        // Without a ring, an allocation starts an election. That is done only for subnet routes,
-        // which need the address as their next hop, and never on a router that is still alone,
-        // which would found a cluster of its own.
-        let may_allocate =
-            has_ring || (has_routes && peers.network.mesh.records().next().is_some());
-        if may_allocate && self.containers.host().is_unnumbered() && !peers.network.is_catching_up()
-        {
+        let host = self.containers.host();
+        let has_new_range = !host.outdated.is_empty();
+        let lacks_address =
+            host.lacks_address_in_range(&self.settings) && host.to_replace.is_empty();
+        // Without a ring, an allocation starts an election. That is done only for a new range, and
+        // for subnet routes, which need the address as their next hop. Routes do not count on a
+        // router that is still alone, which would found a cluster of its own.
+        let may_allocate = has_ring
+            || has_new_range
+            || (has_routes && peers.network.mesh.records().next().is_some());
+        if may_allocate && lacks_address && !peers.network.is_catching_up() {
             // A later pass tries again. Meanwhile `weft status` reports the problem `range-full` or
             // `no-ring`.
             let allocate = |host: &mut HostState| {
                 host.get_address_in_range(&mut peers.addresses, &self.settings, now)
             };
             let _ = self.containers.edit_host(allocate);
+        }
+        if has_new_range {
+            let local = self.containers.iter().flat_map(|one| &one.addresses);
+            let local = Vec::from_iter(local.copied());
+            self.containers.edit_host(|host| {
+                host.follow_range(&local, &mut peers.addresses, &self.settings, now)
+            });
         }
 
         let became_next_hop = self.containers.set_next_hop(has_routes);

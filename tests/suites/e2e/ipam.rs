@@ -186,17 +186,61 @@ fn another_range_is_refused_until_the_former_one_is_named_and_keeps_what_is_in_u
             "{:#}",
             status["ipam"]
         );
-        ensure!(status["ipam"]["used"] == 0, "{:#}", status["ipam"]);
+        host.wait_status(
+            "only the bridge has a new address",
+            Duration::from_secs(10),
+            |status| {
+                status["ipam"]["used"] == 1 && status["peer"]["bridge_addresses"][0] == "10.50.0.1"
+            },
+        )?;
         ensure!(
             host.lookup("old")? == Some(old),
             "the container that uses {old} is no longer found"
         );
-        ensure!(host.allocated("new")? == Ipv4Addr::new(10, 50, 0, 1));
+        ensure!(host.allocated("new")? == Ipv4Addr::new(10, 50, 0, 2));
         ensure!(
             host.log()?.contains("10.32.0.0/24"),
             "the log does not say which range was given up"
         );
         Ok(())
+    })
+}
+
+#[test]
+fn the_bridge_address_follows_the_range_once_no_container_needs_it() -> Result<()> {
+    scenario(|fabric| {
+        let mut host = fabric.host("host1")?;
+        let wait_for_routes = |host: &Host, wanted: &[&str]| {
+            deadline::until("the routes follow", Duration::from_secs(10), || {
+                let routes = host
+                    .netns()
+                    .ip("route show dev weft scope link root 10.0.0.0/8")?;
+                let found =
+                    Vec::from_iter(routes.lines().filter_map(|line| line.split(' ').next()));
+                ensure!(found == wanted, "{routes}");
+                Ok(Some(()))
+            })
+        };
+        host.launch(&["--range", "10.32.0.0/24"])?;
+        host.wait_ready()?;
+        let mut old = fabric.container("old")?;
+        host.attach(&mut old)?;
+        host.expect(&["expose"])?;
+        host.expect(&["expose", "10.77.0.1/24"])?;
+
+        host.terminate()?;
+        host.launch(&["--range", "10.32.0.0/23"])?;
+        wait_for_routes(&host, &["10.32.0.0/23", "10.77.0.0/24"])?;
+
+        // The second launch no longer sees the former range in the saved ring.
+        for _ in 0..2 {
+            host.terminate()?;
+            host.launch(&["--range", "10.50.0.0/24", "--former-range", "10.32.0.0/23"])?;
+            host.wait_ready()?;
+            wait_for_routes(&host, &["10.32.0.0/23", "10.50.0.0/24", "10.77.0.0/24"])?;
+        }
+        host.expect(&["detach", old.netns().name()])?;
+        wait_for_routes(&host, &["10.50.0.0/24", "10.77.0.0/24"]).map(drop)
     })
 }
 
