@@ -59,7 +59,7 @@ use crate::status::io::journal;
 use crate::store::io as store;
 use crate::store::io::{Loaded, Store, Writer, protection};
 pub use catalogue::idle_metrics;
-pub use refusal::check;
+pub use refusal::{check, overlapping_route};
 use reload::Reloader;
 pub use reload::{ConfigSource, Reloaded};
 use resources::HostResources;
@@ -120,10 +120,14 @@ enum StopReason {
     TornDown(CallId, Vec<String>),
 }
 
-fn run_once(reloader: &mut Reloader) -> anyhow::Result<StopReason> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
+fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
+    tokio::runtime::Builder::new_current_thread()
         .enable_all()
-        .build()?;
+        .build()
+}
+
+fn run_once(reloader: &mut Reloader) -> anyhow::Result<StopReason> {
+    let runtime = runtime()?;
     runtime.block_on(async {
         let bridge = reloader.config.bridge.clone();
         let mut hangups = signal(SignalKind::hangup())?;
@@ -829,9 +833,7 @@ impl Parts {
 /// If a router is using the state directory, or if an object cannot be removed. The other objects
 /// are still removed.
 pub fn offline_reset(state_dir: &Path, bridge: &InterfaceName) -> anyhow::Result<Vec<String>> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
+    let runtime = runtime()?;
     let bridge: BridgeName = bridge.as_str().parse()?;
     let _claim = BridgeClaim::take(bridge.as_str())?;
     let mut lines = Vec::new();

@@ -66,8 +66,8 @@ discreet() { # the journal has the router's lines, but not the digits of the sec
     not grep -c "$(cut -c13-44 /etc/weft/secret)" /tmp/journal
 }
 
-undone() { # this range overlaps the host's own subnet, so the router refuses to start
-  tar -xf weft.tar && not weft-*/weft init --range 192.0.2.0/24 && clean
+undone() { # the host lacks this address, so the router does not start
+  tar -xf weft.tar && not weft-*/weft init --listen 198.51.100.1 && clean
 }
 
 clean() { host | diff /srv/before -; }

@@ -12,7 +12,7 @@ use super::value::{AddressArgument, ContainerName, Id, Label, Subnet, Timeout};
 pub(super) use cluster::{
     Egress, EntriesCommand, NewToken, PolicyCommand, Publish, Renew, Route, Signing, TokenCommand,
 };
-pub(super) use launch::{Launch, RouterFlags};
+pub(super) use launch::{Launch, RouterFlags, Setup};
 use weft_router::config::{InterfaceName, Nickname};
 
 /// Encrypted overlay network for containers, with a gossip control plane.
@@ -78,6 +78,7 @@ fn hide_uncommon(arg: Arg) -> Arg {
         "trusted_subnets",
         "site",
         "gateway",
+        "force",
     ];
     let is_common = common.contains(&arg.get_id().as_str());
     arg.hide(!is_common)
@@ -87,7 +88,7 @@ fn hide_uncommon(arg: Arg) -> Arg {
 pub(super) enum Command {
     /// Found an encrypted cluster, and run the router as a service
     #[command(after_help = SETUP_FOOTER, mut_args(hide_uncommon))]
-    Init(Box<Launch>),
+    Init(Box<Setup>),
     /// Print a token with which one host joins within an hour
     Token {
         #[command(subcommand)]
@@ -103,7 +104,7 @@ pub(super) enum Command {
         #[arg(value_name = "TOKEN")]
         token: String,
         #[command(flatten)]
-        flags: Box<Launch>,
+        flags: Box<Setup>,
     },
     /// Run the router in the foreground until SIGTERM or SIGINT
     #[command(after_help = LAUNCH_FOOTER)]

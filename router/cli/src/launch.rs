@@ -43,13 +43,25 @@ fn environment_secret() -> Result<Option<String>, CliError> {
 /// Returns the configuration of a launch without flags, from the given config file or the default
 /// one.
 pub(super) fn configured(file: Option<&Path>) -> Result<Config, CliError> {
-    let settings = ConfigFile::read(file, Reader::Router)?;
-    let args = crate::parse(["weft", "launch"].map(Into::into), &settings)
+    let (flags, socket) = flags_of(&ConfigFile::read(file, Reader::Router)?)?;
+    Ok(config(flags, socket, environment_secret()?)?.0)
+}
+
+/// Returns the configuration that these settings give, but does not read the secret.
+pub(super) fn without_secret(settings: &ConfigFile) -> Result<Config, CliError> {
+    let (mut flags, socket) = flags_of(settings)?;
+    flags.secret_file = None;
+    Ok(config(flags, socket, None)?.0)
+}
+
+/// Returns the flags and the socket that a bare `weft launch` has with these settings.
+fn flags_of(settings: &ConfigFile) -> Result<(Launch, PathBuf), CliError> {
+    let args = crate::parse(["weft", "launch"].map(Into::into), settings)
         .map_err(|error| CliError::usage(&error))?;
     let crate::args::Command::Launch { flags, .. } = args.command else {
         return Err(CliError::Unexpected);
     };
-    Ok(config(*flags, args.socket, environment_secret()?)?.0)
+    Ok((*flags, args.socket))
 }
 
 /// Validates the settings, and checks them against the state and the host. It changes nothing.

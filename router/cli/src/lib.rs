@@ -315,14 +315,10 @@ fn dispatch(
     };
     let config = args.config.as_deref();
     match args.command {
-        Command::Init(flags) => setup::run(&mut context, config, None, &arguments, &flags.router),
-        Command::Join { token, flags } => setup::run(
-            &mut context,
-            config,
-            Some(&token),
-            &arguments,
-            &flags.router,
-        ),
+        Command::Init(flags) => setup::run(&mut context, config, None, &arguments, &flags),
+        Command::Join { token, flags } => {
+            setup::run(&mut context, config, Some(&token), &arguments, &flags)
+        }
         Command::Token { command, new } => setup::token(&mut context, command, &new),
         Command::Uninstall { consent, router } => {
             setup::uninstall(&mut context, config, consent, &router)

@@ -76,13 +76,21 @@ pub(super) fn name_holders(problems: &mut [Problem]) {
     }
 }
 
+/// Names the process that keeps the DNS server from its port, if this user can see it.
+pub(super) fn dns_holder() -> Option<String> {
+    let holder = Port::of_dns_server().into_iter().find_map(Port::holder)?;
+    Some(holder.to_string())
+}
+
 impl Port {
+    fn of_dns_server() -> [Self; 2] {
+        [Protocol::Udp, Protocol::Tcp].map(|protocol| Self(protocol, (DNS_ADDRESS, 53).into()))
+    }
+
     /// Returns the ports that a problem is about.
     fn of(problem: &Problem) -> Vec<Self> {
         if problem.code == Code::DnsServerFailed {
-            [Protocol::Udp, Protocol::Tcp]
-                .map(|protocol| Self(protocol, (DNS_ADDRESS, 53).into()))
-                .into()
+            Self::of_dns_server().into()
         } else if matches!(problem.code, Code::PortUnavailable | Code::VxlanFailed) {
             Self::parse(&problem.subject).into_iter().collect()
         } else {

@@ -12,6 +12,7 @@
 //! or founds one with a majority of them.
 
 mod cluster;
+mod conflicts;
 mod docker;
 mod files;
 mod host;
@@ -35,7 +36,14 @@ use weft_router::config::ConfigError;
 use weft_router::daemon;
 use weft_router::store::io::{self as store, Condition};
 
-use super::{Context, args::RouterFlags, error::CliError, exit_code::ExitCode, launch::NONE, peer};
+use super::{
+    Context,
+    args::{RouterFlags, Setup},
+    error::CliError,
+    exit_code::ExitCode,
+    launch::NONE,
+    peer,
+};
 use cluster::Answer;
 use docker::Docker;
 use files::Installed;
@@ -141,8 +149,9 @@ pub(super) fn run(
     config: Option<&Path>,
     token: Option<&str>,
     arguments: &[OsString],
-    router: &RouterFlags,
+    flags: &Setup,
 ) -> Result<ExitCode, CliError> {
+    let router = &flags.launch.router;
     let token = token
         .map(|token| JoinToken::read(token, context.output))
         .transpose()?;
@@ -165,10 +174,18 @@ pub(super) fn run(
     let brings_keys = token.is_some() || given.get("secret-file").is_some();
     let history = history(context, &host, &router.state_dir, brings_keys)?;
     let plan = Plan::new(&host, &history, token.as_ref(), given)?;
+    let had_bridge = nix::net::if_::if_nametoindex(router.bridge.as_str()).is_ok();
+    // A bridge shows that Weft has run here, and that containers may depend on the router.
+    if plan.is_first
+        && !had_bridge
+        && let Some(config) = plan.config()
+    {
+        conflicts::check_ranges(&config, plan.founds, flags.force)?;
+        conflicts::check_dns_port(&config)?;
+    }
     host.save_flags(&mut installed)?;
     let host = &host;
 
-    let had_bridge = nix::net::if_::if_nametoindex(router.bridge.as_str()).is_ok();
     let service = Service::new(host, &context.socket)?;
     let had_its_ports = cluster::check_ports(context).is_ok();
     let mut rollout = Rollout::new(&service);

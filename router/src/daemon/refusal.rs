@@ -5,10 +5,11 @@
 //! not try again. Any other error, such as a port in use or a failed system call, may pass by
 //! itself.
 
+use std::collections::BTreeSet;
 use std::os::unix::fs::FileTypeExt as _;
 
-use ipnet::Ipv4Net;
-use weft_api::Host;
+use ipnet::{IpNet, Ipv4Net};
+use weft_api::{Host, Problem};
 use weft_fastpath::{Fastpath, Needs};
 
 use super::settings::{installation, next_state};
@@ -41,10 +42,7 @@ pub fn check(config: &Config) -> anyhow::Result<()> {
     let state = next_state(config, &loaded)?;
 
     let saved_range = state.ipam.as_ref().map(|saved| saved.range);
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
-    runtime.block_on(check_range(config, saved_range))?;
+    super::runtime()?.block_on(check_range(config, saved_range))?;
     match state.ipam.filter(|saved| !saved.ring.is_empty()) {
         Some(saved) => Ok(check_ring_is_kept(config, saved.range)?),
         None => Ok(()),
@@ -102,11 +100,7 @@ async fn check_range(config: &Config, saved: Option<Ipv4Net>) -> anyhow::Result<
     if saved.is_none() && !fastpath.attached_links().await?.is_empty() {
         return Ok(());
     }
-    let host = Host {
-        nickname: config.nickname.to_string(),
-        installation: installation(config),
-    };
-    let needs = Needs::before_launch(host, fastpath.bridge().clone(), config.ranges().collect());
+    let needs = needs(config, &fastpath, config.ranges().collect());
     let overlaps = fastpath.prerequisites.overlapping_routes(&needs).await?;
     match overlaps.first() {
         Some(problem) => {
@@ -114,4 +108,25 @@ async fn check_range(config: &Config, saved: Option<Ipv4Net>) -> anyhow::Result<
         }
         None => Ok(()),
     }
+}
+
+/// Returns the first route of another program that overlaps `range`, as a problem.
+///
+/// # Errors
+/// Fails if the routes cannot be read.
+pub fn overlapping_route(config: &Config, range: IpNet) -> anyhow::Result<Option<Problem>> {
+    super::runtime()?.block_on(async {
+        let fastpath = Fastpath::new(config.bridge.as_str().parse()?)?;
+        let needs = needs(config, &fastpath, [range].into());
+        let overlaps = fastpath.prerequisites.overlapping_routes(&needs).await?;
+        Ok(overlaps.into_iter().next())
+    })
+}
+
+fn needs(config: &Config, fastpath: &Fastpath, ranges: BTreeSet<IpNet>) -> Needs {
+    let host = Host {
+        nickname: config.nickname.to_string(),
+        installation: installation(config),
+    };
+    Needs::before_launch(host, fastpath.bridge().clone(), ranges)
 }

@@ -3,6 +3,7 @@
 //! `guide.rs` and `lan/docker.rs` run the lines of the README, and `tests/package/archive.sh`
 //! covers systemd.
 
+use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -514,5 +515,62 @@ fn a_router_reports_its_flags_and_variables_but_no_secret_from_a_file() -> Resul
         let answer: serde_json::Value = serde_json::from_str(&answer)?;
         ensure!(answer["done"]["body"] == expected, "{answer}");
         stop_router(machine)
+    })
+}
+
+#[test]
+fn only_a_first_set_up_refuses_a_range_that_the_host_talks_to() -> Result<()> {
+    scenario(|fabric| {
+        let machines = Machine::several(fabric, 3)?;
+        let [first, second] = [&machines[0], &machines[1]];
+        shell(
+            first,
+            "mkdir -p /run/systemd/resolve
+            echo nameserver 10.40.0.53 >/run/systemd/resolve/resolv.conf",
+        )?;
+        refused(
+            first,
+            "init",
+            "",
+            1,
+            "resolver 10.40.0.53: use `--range 10.112.0.0/12`",
+        )?;
+        check_is_clean(first)?;
+        weft(first, "init --range 10.112.0.0/12", "", 0)?;
+
+        let desk = machines[2].host();
+        desk.netns().ip("address add 10.112.9.9/32 dev lo")?;
+        shell(second, "ip route replace default via 192.0.2.3")?;
+        let _server = desk
+            .netns()
+            .run(|| Ok(TcpListener::bind("10.112.9.9:22")?))?;
+        let _session = second
+            .host()
+            .netns()
+            .run(|| Ok(TcpStream::connect("10.112.9.9:22")?))?;
+        let token = shell(first, "./weft token")?;
+        refused(second, "join -", &token, 1, "from 10.112.9.9")?;
+        check_is_clean(second)?;
+        weft(second, "join - --force", &token, 0)?;
+        stop_router(second)?;
+        shell(second, "ip link delete weft")?;
+        weft(second, "init", "", 0).map(drop)
+    })
+}
+
+#[test]
+fn a_first_set_up_refuses_a_dns_server_on_all_addresses() -> Result<()> {
+    scenario(|fabric| {
+        let machine = &Machine::several(fabric, 1)?[0];
+        let bind = |address: &str| machine.host().netns().run(|| Ok(UdpSocket::bind(address)?));
+        let server = bind("[::]:53")?;
+        refused(machine, "init", "", 1, "`--no-dns`")?;
+        check_is_clean(machine)?;
+        weft(machine, "init --no-dns", "", 0)?;
+        weft(machine, "uninstall --yes", "", 0)?;
+
+        drop(server);
+        let _stub = bind("127.0.0.53:53")?;
+        weft(machine, "init", "", 0).map(drop)
     })
 }

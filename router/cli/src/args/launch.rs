@@ -38,6 +38,16 @@ pub(crate) struct RouterFlags {
     pub vxlan_port: Option<u16>,
 }
 
+/// The flags of `weft init` and `weft join`.
+#[derive(Debug, Group)]
+pub(crate) struct Setup {
+    #[command(flatten)]
+    pub launch: Launch,
+    /// Take the range even if this host talks to addresses in it
+    #[arg(long)]
+    pub force: bool,
+}
+
 /// The parsed flags of `weft launch`. `crate::launch` converts them to a `Config`.
 #[derive(Debug, Group)]
 pub(crate) struct Launch {

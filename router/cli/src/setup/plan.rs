@@ -11,7 +11,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, bail, ensure};
 use weft_gossip::{ClusterId, ClusterKey, Keyring};
-use weft_router::config::{format_keys, parse_keyring};
+use weft_router::config::{Config, format_keys, parse_keyring};
 use weft_router::io::clock;
 use weft_router::store::State;
 
@@ -20,7 +20,8 @@ use super::secrets::{self, Offer};
 use super::settings::Settings;
 use super::token::JoinToken;
 use super::{Host, NONE};
-use crate::secret;
+use crate::config_file::{ConfigFile, Reader};
+use crate::{launch, secret};
 
 /// The settings that cannot change once a host is set up, because its state, its containers or its
 /// plugins depend on them.
@@ -194,6 +195,13 @@ impl Plan {
             offer,
             hints,
         })
+    }
+
+    /// Returns the router's configuration, without the secret; `None` if it is invalid, which the
+    /// router itself reports.
+    pub(super) fn config(&self) -> Option<Config> {
+        let text = self.changes.edit(&self.before).ok()?;
+        launch::without_secret(&ConfigFile::parse(&text, Reader::Router).ok()?).ok()
     }
 
     /// Writes the secret file. Returns whether it has changed.
