@@ -28,7 +28,7 @@ share=$tree/usr/share
 
 install -D -s --strip-program="${ARCH:+$ARCH-linux-gnu-}strip" -t "$tree/usr/bin" \
   "$programs/weft" "$programs/weft-net" "$programs/weft-docker" "$programs/weft-connectivity"
-install -D -m 644 -t "$tree/lib/systemd/system" "$here/weft.service" "$here/weft-docker.service"
+install -D -m 644 -t "$tree/lib/systemd/system" "$here"/*.service
 install -D -m 644 -t "$tree/lib/systemd/network" "$here/05-weft.network" "$here/05-weft.link"
 install -D -m 644 -t "$tree/usr/lib/NetworkManager/conf.d" "$here/05-weft.conf"
 install -D -m 644 "$here/weft.sysusers" "$tree/usr/lib/sysusers.d/weft.conf"

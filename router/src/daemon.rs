@@ -13,6 +13,7 @@
 //!  stop:   close the sockets; bridge, containers and state stay for the next start
 //! ```
 
+mod boot;
 mod catalogue;
 mod refusal;
 mod reload;
@@ -58,6 +59,7 @@ use crate::status::counters;
 use crate::status::io::journal;
 use crate::store::io as store;
 use crate::store::io::{Loaded, Store, Writer, protection};
+pub use boot::guard;
 pub use catalogue::idle_metrics;
 pub use refusal::{check, overlapping_route};
 use reload::Reloader;
@@ -89,7 +91,7 @@ const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(30);
 /// `source`.
 ///
 /// # Errors
-/// If the router cannot start, which leaves the host unchanged, or if one of its threads dies. An
+/// If the router cannot start, which leaves a new host unchanged, or if one of its threads dies. An
 /// error that only an administrator can fix is a [`ConfigError`](crate::config::ConfigError); see
 /// [`check`].
 pub fn run(config: Config, source: ConfigSource) -> anyhow::Result<()> {
@@ -719,8 +721,8 @@ struct Parts {
 }
 
 impl Parts {
-    /// Acquires the host's resources and starts the components. A failure removes the kernel
-    /// objects that it created.
+    /// Acquires the host's resources and starts the components. A first launch that fails removes
+    /// the kernel objects that it has created. A later one leaves them, with the guard routes.
     async fn start(
         config: &Config,
         store: &Store,
@@ -728,7 +730,7 @@ impl Parts {
     ) -> anyhow::Result<(HostResources, Self)> {
         let mut resources = HostResources::acquire(config, store.was_used()).await?;
         let parts = Self::new(config, &mut resources, store, loaded).await;
-        if parts.is_err() {
+        if parts.is_err() && !store.was_used() {
             resources.undo().await;
         }
         Ok((resources, parts?))

@@ -305,6 +305,7 @@ impl Routes {
             .collect();
         self.choose(&hops, network);
         self.update_served(&network.mesh);
+        self.update_on_link(&context.others.host_addresses);
         self.limit_hops(&mut hops, network);
 
         let is_idle = self.saved.known.is_empty() && self.settings.kernel.routed_subnets.is_empty();
@@ -333,6 +334,15 @@ impl Routes {
             .collect();
         self.is_unsaved |= served != self.saved.served;
         self.saved.served = served;
+    }
+
+    fn update_on_link(&mut self, networks: &BTreeSet<IpNet>) {
+        let known = self.saved.known.keys().copied();
+        let on_link = known
+            .filter(|subnet| networks.iter().any(|network| network.contains(subnet)))
+            .collect();
+        self.is_unsaved |= on_link != self.saved.on_link;
+        self.saved.on_link = on_link;
     }
 
     /// Keeps only the remote announcers that [`next_hops`] selects.

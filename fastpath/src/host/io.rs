@@ -83,6 +83,15 @@ impl Prerequisites {
         Ok(())
     }
 
+    /// Keeps packets for these prefixes off the default route, until a router's first
+    /// [`Self::guard_ranges`].
+    ///
+    /// # Errors
+    /// Fails if a netlink request times out, or the kernel rejects a route.
+    pub async fn guard_until_launch(&self, prefixes: &BTreeSet<IpNet>) -> Result<(), Error> {
+        ranges::add_unreachable(&self.kernel, &self.bridge, prefixes).await
+    }
+
     /// Removes the routes of `guard_ranges`, and resets `src_valid_mark` where Weft has set it.
     pub(crate) async fn teardown(&self) -> Result<(), Error> {
         for nic in settings::interfaces() {

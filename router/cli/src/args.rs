@@ -114,6 +114,9 @@ pub(super) enum Command {
         /// Validate the settings and the secret file, and exit
         #[arg(long)]
         check: bool,
+        /// Write the routes that a booting host needs, and exit; used by weft-guard.service
+        #[arg(long, hide = true, conflicts_with = "check")]
+        guard: bool,
     },
     /// Show router health, peers and any problems
     Status {

@@ -83,6 +83,14 @@ pub(super) fn check(
     context.show(weft_api::Response::Done(lines))
 }
 
+/// Writes the guard routes of a booting host. They do not depend on the secret, which may not be
+/// there yet.
+pub(super) fn guard(mut arguments: Launch, socket: PathBuf) -> Result<ExitCode, CliError> {
+    arguments.secret_file = None;
+    daemon::guard(&config(arguments, socket, None)?.0)?;
+    Ok(ExitCode::Done)
+}
+
 /// Runs the router until it exits.
 pub(super) fn run(
     arguments: Box<Launch>,

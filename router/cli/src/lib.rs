@@ -323,7 +323,12 @@ fn dispatch(
         Command::Uninstall { consent, router } => {
             setup::uninstall(&mut context, config, consent, &router)
         }
-        Command::Launch { flags, check: true } => launch::check(&mut context, *flags),
+        Command::Launch {
+            flags, check: true, ..
+        } => launch::check(&mut context, *flags),
+        Command::Launch {
+            flags, guard: true, ..
+        } => launch::guard(*flags, context.socket),
         Command::Launch { flags, .. } => {
             let invocation = launch::Invocation {
                 arguments,

@@ -45,6 +45,9 @@ pub struct State {
     /// The addresses and ports of the Kubernetes API server.
     #[prost(bytes, repeated, tag = "47")]
     pub api_servers: Vec<Vec<u8>>,
+    /// The known subnets that lie within a network of this host.
+    #[prost(bytes, repeated, tag = "48")]
+    pub on_link_subnets: Vec<Vec<u8>>,
 }
 
 /// A routed subnet, and its last announcer.

@@ -18,8 +18,18 @@ pub struct SavedRoutes {
     /// The known subnets that this site's underlay reaches without the overlay; see
     /// `Routes::is_served`.
     pub(crate) served: BTreeSet<IpNet>,
+    /// The known subnets that lie within a network of this host.
+    pub(crate) on_link: BTreeSet<IpNet>,
     /// Where the Kubernetes API server listens. No route applies to it.
     pub(crate) api_servers: BTreeSet<SocketAddr>,
+}
+
+impl SavedRoutes {
+    /// Returns the known subnets that the underlay of this host does not serve.
+    pub(crate) fn remote(&self) -> impl Iterator<Item = IpNet> {
+        let known = self.known.keys().copied();
+        known.filter(|subnet| !self.served.contains(subnet) && !self.on_link.contains(subnet))
+    }
 }
 
 /// A router that announces a subnet, or did so.

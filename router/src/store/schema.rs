@@ -40,6 +40,7 @@ impl Schema for State {
             known_subnets: self.routes.known.iter().map(subnet_to_wire).collect(),
             linked_subnets: self.routes.linked.to_wire(),
             served_subnets: self.routes.served.to_wire(),
+            on_link_subnets: self.routes.on_link.to_wire(),
             api_servers: self.routes.api_servers.to_wire(),
         }
     }
@@ -74,6 +75,7 @@ impl Schema for State {
                     .collect::<Result<_, _>>()?,
                 linked: Schema::from_wire(wire.linked_subnets)?,
                 served: Schema::from_wire(wire.served_subnets)?,
+                on_link: Schema::from_wire(wire.on_link_subnets)?,
                 api_servers: Schema::from_wire(wire.api_servers)?,
             },
         })

@@ -159,6 +159,7 @@ impl<'a> Lab<'a> {
             }
         }
         self.boot(host.id)?;
+        self.launch(host.id)?;
         if self.nodes.len() == 1 && !self.network.settings.secret {
             Founding::OneHost.found_on(&self.nodes[&host.id].host)?;
         }
@@ -166,8 +167,10 @@ impl<'a> Lab<'a> {
     }
 
     fn boot(&mut self, id: Id) -> Result<()> {
-        self.nodes
-            .insert(id, Node::boot(self.underlay, self.network.host(id))?);
+        self.nodes.insert(
+            id,
+            Node::boot(self.underlay, self.network.host(id), &self.network)?,
+        );
         for (name, interface) in station::interfaces(self.underlay.fabric.netns())? {
             // A switch itself gets only what is for the internet's router.
             let lan = match name.split_once('-') {
@@ -177,8 +180,7 @@ impl<'a> Lab<'a> {
             self.links
                 .extend(interface.link.map(|link| (link.ifindex(), lan)));
         }
-        self.nodes[&id].ruleset.boot()?;
-        self.launch(id)
+        self.nodes[&id].ruleset.boot()
     }
 
     fn launch(&mut self, id: Id) -> Result<()> {
@@ -288,19 +290,6 @@ impl<'a> Lab<'a> {
         self.nodes[&id].wait_reconciled()
     }
 
-    /// A host that forwards before its router starts sends ICMP redirects, which last five minutes.
-    fn expire_redirects(&self) -> Result<()> {
-        for (_, machine) in self
-            .stations
-            .iter()
-            .filter(|(party, _)| matches!(party, Party::Machine(_)))
-        {
-            machine.netns.ip("route flush cache")?;
-            machine.netns.ip("-6 route flush cache")?;
-        }
-        Ok(())
-    }
-
     fn reboot(&mut self, id: Id, disruption: Disruption, meanwhile: Meanwhile<'_>) -> Result<()> {
         let former = self.node(id).host.peer_name()?;
         self.underlay.unplug(self.network.host(id))?;
@@ -314,8 +303,11 @@ impl<'a> Lab<'a> {
             self.nodes[&id].ruleset.erase()?;
         }
         self.boot(id)?;
+        if disruption == Disruption::Reboot {
+            meanwhile(self)?;
+        }
+        self.launch(id)?;
         self.node(id).host.wait_ready()?;
-        self.expire_redirects()?;
         meanwhile(self)?;
         if disruption == Disruption::Reinstall {
             self.administer(&format!("peer remove --force {former}"))?;

@@ -11,7 +11,7 @@ use weft_tests::{Fabric, deadline};
 use crate::flows::{self, Address, Choices, Flow, Kind, Party};
 use crate::lab::Lab;
 use crate::model::{self, Expectation, Verdict};
-use crate::plaintext::{Exemption, Exemptions, Sighting};
+use crate::plaintext::Exemptions;
 use crate::probe::{Attempt, Probe};
 use crate::scenario::{Disruption, Id, Step};
 
@@ -89,7 +89,6 @@ impl Laws {
             self.kept.clear();
         }
         lab.take(step, &mut |lab| {
-            self.excuse_boot(lab, step);
             self.begin(lab);
             self.send(lab, |_, _| true, WINDOW)?;
             self.find_unencrypted(lab, step);
@@ -266,20 +265,6 @@ impl Laws {
                 );
             }
         }
-    }
-
-    /// Sets aside what a host has forwarded between its power-on and the start of its router.
-    fn excuse_boot(&mut self, lab: &Lab<'_>, step: &Step) {
-        self.probe.read_tap(lab);
-        let is_early = |sighting: &mut Sighting| {
-            sighting.is_from_booting_host(step) && sighting.is_leak(&lab.network)
-        };
-        let count = self
-            .probe
-            .sightings
-            .extract_if(self.first_sighting.., is_early)
-            .count();
-        *self.exemptions.entry(Exemption::BootingHost).or_default() += count;
     }
 
     fn find_unencrypted(&mut self, lab: &Lab<'_>, step: &Step) {

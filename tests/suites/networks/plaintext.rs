@@ -37,8 +37,6 @@ pub(crate) enum Exemption {
     ReplyByNic,
     /// It answers a connection that an announcer has not masqueraded, without a return route.
     NoReturnRoute,
-    /// Its sender boots with IP forwarding on, and its router has not started yet.
-    BootingHost,
     /// Its sender has lost its disk, and is still learning the subnets.
     JoiningHost,
     /// `docker-proxy` answers a datagram from whichever address the host's routes prefer.
@@ -124,14 +122,6 @@ impl Sighting {
                 Some(announcement) if !announcement.masquerade => Exemption::NoReturnRoute,
                 _ => Exemption::ReplyByNic,
             })
-    }
-
-    /// Whether the host that boots in this step has sent it.
-    pub(crate) fn is_from_booting_host(&self, step: &Step) -> bool {
-        matches!(
-            step,
-            Step::Disrupt(host, Disruption::Reboot | Disruption::Reinstall) if *host == self.sender
-        )
     }
 
     fn is_for(&self, block: Block) -> bool {

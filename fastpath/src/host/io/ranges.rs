@@ -40,14 +40,23 @@ pub(super) fn is_ours(route: &RouteMessage, bridge: &BridgeName) -> bool {
     })
 }
 
+pub(super) async fn add_unreachable(
+    kernel: &Kernel,
+    bridge: &BridgeName,
+    prefixes: &BTreeSet<IpNet>,
+) -> Result<(), Error> {
+    for prefix in prefixes {
+        let unreachable = route(*prefix, RouteType::Unreachable, route_marks_of(bridge) + 1);
+        create(kernel, *prefix, unreachable).await?;
+    }
+    Ok(())
+}
+
 /// Adds the routes that are missing.
 pub(super) async fn add(kernel: &Kernel, needs: &Needs) -> Result<(), Error> {
-    let metric = route_marks_of(&needs.bridge);
-    for range in &needs.ranges {
-        let unreachable = route(*range, RouteType::Unreachable, metric + 1);
-        create(kernel, *range, unreachable).await?;
-    }
+    add_unreachable(kernel, &needs.bridge, &needs.ranges).await?;
 
+    let metric = route_marks_of(&needs.bridge);
     let Some(name_server) = needs.name_server else {
         return Ok(());
     };

@@ -37,7 +37,7 @@ const LINKS: [(&str, &str); 2] = [
 ];
 /// The files to install: the directory of the program that reads it, the path below that, and the
 /// content. A file is skipped if that directory does not exist.
-const FILES: [(&str, &str, &str); 8] = [
+const FILES: [(&str, &str, &str); 9] = [
     ("/etc", "tmpfiles.d/weft.conf", packaged!("weft.tmpfiles")),
     (
         "/etc/systemd",
@@ -48,6 +48,11 @@ const FILES: [(&str, &str, &str); 8] = [
         "/etc/systemd",
         "system/weft-docker.service",
         packaged!("weft-docker.service"),
+    ),
+    (
+        "/etc/systemd",
+        "system/weft-guard.service",
+        packaged!("weft-guard.service"),
     ),
     (
         "/etc/systemd",
@@ -165,6 +170,8 @@ pub(super) fn read_units() -> Result<()> {
 
 /// Removes all that was installed, and the user if [`install`] has created it.
 pub(super) fn uninstall(installed: Installed) -> Result<()> {
+    // This fails if the unit has never been loaded.
+    let _ = run(&["systemctl", "stop", "weft-guard"]);
     if installed.contains(Path::new(SYSUSERS)) && has_user() {
         // `weft.tmpfiles` has given this lock of iptables to the group `weft`. Return it to root,
         // because the group's ID may be reused.

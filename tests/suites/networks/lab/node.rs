@@ -33,23 +33,36 @@ pub(crate) struct Node<'a> {
 
 impl<'a> Node<'a> {
     /// Powers a host on. It has the disk of an earlier host with its number.
-    pub(super) fn boot(underlay: Underlay<'a>, spec: scenario::Host) -> Result<Self> {
+    pub(super) fn boot(
+        underlay: Underlay<'a>,
+        spec: scenario::Host,
+        network: &Network,
+    ) -> Result<Self> {
         let fabric = underlay.fabric;
         let mut host = fabric.host_on(&format!("host{}", spec.id), &[])?;
-        underlay.plug_in(spec, host.netns())?;
-        let docker = spec
-            .docker
-            .then(|| Docker::start(fabric, &host))
-            .transpose()?;
-        docker.iter().try_for_each(Docker::wait)?;
         let ruleset = Ruleset::of(&mut host)?;
-        Ok(Self {
+        let mut node = Self {
             fabric,
             spec,
-            docker,
+            docker: None,
             host,
             ruleset,
-        })
+        };
+        // This is what weft-guard.service does, before the network is up.
+        let arguments = node.arguments(network).join(" ");
+        let state = node.host.state_dir();
+        node.weft(&format!(
+            "launch --guard --state-dir {} {arguments}",
+            state.display()
+        ))?;
+
+        underlay.plug_in(spec, node.host.netns())?;
+        if spec.docker {
+            node.docker
+                .insert(Docker::start(fabric, &node.host)?)
+                .wait()?;
+        }
+        Ok(node)
     }
 
     /// Starts the router, and returns once it answers. A new host without a token founds the
