@@ -380,9 +380,6 @@ impl Containers {
         }
 
         attachment.is_connected = true;
-        // The reconciler creates every link up. If the address has turned out to be a duplicate in
-        // the meantime, another update must take the port down.
-        self.changes.any |= !attachment.conflicts.is_empty();
         tracing::info!(
             id = key.id,
             ifname = key.ifname,

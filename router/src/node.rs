@@ -19,7 +19,8 @@
 //! ```
 //!
 //! Names and policies are then recomputed, and the results go to the reconciler and to the state
-//! file.
+//! file. After an API call or a kernel report, this host's desired state is computed and compared,
+//! so their handlers need not mark what they change. Gossip stays incremental.
 
 mod calls;
 mod config;
@@ -280,7 +281,11 @@ impl Node {
     /// Makes one attempt to execute a call, then schedules its reply, queues it for a retry, or
     /// rejects it.
     fn attempt(&mut self, call: Call, now: Instant) {
-        match self.execute(&call, now) {
+        let attempt = self.execute(&call, now);
+        if attempt.is_ok() {
+            self.updates.compare_host();
+        }
+        match attempt {
             Ok(Success::Now(response)) => self.reply_now(call.id, Ok(response)),
             Ok(Success::Saved(response)) => self.reply(call.id, Ok(response), now),
             Ok(Success::Applied(pending)) => self.updates.answer_when_applied(call.id, pending),
@@ -420,6 +425,7 @@ impl Node {
 
     /// Handles a report from the reconciler.
     pub fn handle_kernel(&mut self, report: KernelReport, now: Instant) {
+        self.updates.handle_report(&report);
         match report {
             KernelReport::Applied(status) => self.handle_kernel_status(status, now),
             KernelReport::Attached(call, result) => self.finish_attach(call, result, now),
@@ -482,7 +488,7 @@ impl Node {
         self.handle_other_interfaces(&status.others);
         let LocalHost { routes, vips, .. } = &mut self.local;
         routes.follow_reach(&status.reach, &mut self.peers.network, now);
-        vips.set_nics(status.nics.take(), status.check(Component::VipRules).err());
+        vips.set_nics(status.nics.clone(), status.check(Component::VipRules).err());
         vips.set_written(&status.vips);
 
         let links = status.links.take();
@@ -570,8 +576,7 @@ impl Node {
 
     /// Propagates changes between the features, then queues the outputs for the data plane, DNS,
     /// kernel and disk. Does nothing without a new input. [`Self::poll_output`] calls it, so call
-    /// it
-    /// directly only to read the node's state before polling.
+    /// it directly only to read the node's state before polling.
     pub fn reconcile(&mut self) {
         let Some(now) = self.last_input.take() else {
             return;
@@ -772,7 +777,7 @@ impl Node {
             self.updates.remove_link(port);
         }
         if changes.any {
-            self.updates.change_host();
+            self.updates.compare_host();
             policies.containers_changed();
             routes.inputs_changed();
         }

@@ -450,7 +450,7 @@ impl LocalHost {
             {
                 updates.change_backends(plan.kernel.clone());
             } else {
-                updates.change_host();
+                updates.compare_host();
             }
         }
 
@@ -469,7 +469,7 @@ impl LocalHost {
                 .set_closed(self.policies.resolved().closed_ports());
         }
         if routes_have_changed || policies_have_changed {
-            updates.change_host();
+            updates.compare_host();
         }
     }
 

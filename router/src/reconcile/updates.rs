@@ -22,11 +22,11 @@ use weft_fastpath::{
 };
 use weft_gossip::PeerName;
 
-use super::DesiredHost;
+use super::{DesiredHost, KernelReport};
 use crate::api::{CallId, Reply};
 
 /// A change of the desired kernel state, relative to the previous update.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KernelUpdate {
     /// The generation, which counts from 1 in each run.
     pub generation: u64,
@@ -163,7 +163,9 @@ pub(crate) struct UpdateTracker {
     /// The generation of the last update sent.
     sent: u64,
     /// Whether this host's links or firewall may have changed since the last update was sent.
-    host_changed: bool,
+    is_host_due: bool,
+    /// The links and the firewall that the reconciler has.
+    host: Option<DesiredHost>,
     next: KernelUpdate,
     /// The held calls, each with the generation that it waits for.
     waiting: Vec<(u64, CallId, Pending)>,
@@ -171,9 +173,27 @@ pub(crate) struct UpdateTracker {
 }
 
 impl UpdateTracker {
-    /// Notes that links or firewall may have changed.
-    pub(crate) fn change_host(&mut self) {
-        self.host_changed = true;
+    /// Has the next update compare the links and the firewall with those that the reconciler has.
+    pub(crate) fn compare_host(&mut self) {
+        self.is_host_due = true;
+    }
+
+    /// Has the links and the firewall compared, unless a report only acknowledges an update.
+    pub(crate) fn handle_report(&mut self, report: &KernelReport) {
+        if let KernelReport::Applied(status) = report
+            && let Some(last) = &mut self.status
+        {
+            last.applied = status.applied;
+            if last == status {
+                return;
+            }
+        }
+        if let KernelReport::Attached(..) = report {
+            // The reconciler creates every link up, so a port that is down must be sent again.
+            self.host
+                .take_if(|host| host.links.ports.values().any(|port| !port.up));
+        }
+        self.compare_host();
     }
 
     /// Notes that the address sets of the policy rules have changed, and nothing else about them.
@@ -199,20 +219,16 @@ impl UpdateTracker {
     /// Notes that the local containers must be told the MAC address of an IP address.
     pub(crate) fn announce_neighbour(&mut self, address: IpAddr, mac: MacAddr) {
         self.next.neighbours.insert(address, mac);
-        self.change_host();
     }
 
     /// Notes that a container link must be removed.
     pub(crate) fn remove_link(&mut self, port: PortId) {
         self.next.gone.insert(port);
-        self.change_host();
     }
 
-    /// Forces an update with this host's links and rules, and holds a call until the reconciler has
-    /// applied it.
+    /// Holds a call until the reconciler has applied the next update.
     pub(crate) fn answer_when_applied(&mut self, call: CallId, answer: Pending) {
         self.waiting.push((self.next_generation(), call, answer));
-        self.change_host();
     }
 
     /// Delays the replies to pending policy changes until the next kernel update, which has the
@@ -223,29 +239,42 @@ impl UpdateTracker {
                 *generation = self.sent + 1;
             }
         }
-        self.change_host();
     }
 
-    /// Whether the next update must include the links and the firewall.
+    /// Whether [`Self::finish_next`] needs the links and the firewall.
     pub(crate) fn needs_host(&self) -> bool {
-        self.host_changed
+        self.is_host_due
     }
 
-    /// Finishes and returns the next update; `None` if nothing has changed.
+    /// Finishes and returns the next update; `None` if nothing has changed, and no call waits for
+    /// it.
     pub(crate) fn finish_next(&mut self, host: Option<DesiredHost>) -> Option<KernelUpdate> {
+        self.is_host_due = false;
+        let next = &mut self.next;
+        if let Some(sent) = &mut self.host {
+            if let Some(enforcement) = &next.enforcement {
+                sent.enforcement = Arc::clone(enforcement);
+            }
+            if let Some(vips) = &next.vips {
+                sent.rules.vips.clone_from(vips);
+            }
+        }
+
+        let host = host.filter(|host| self.host.as_ref() != Some(host));
+        let is_awaited = self
+            .waiting
+            .iter()
+            .any(|(generation, ..)| *generation > self.sent);
         if host.is_some() {
+            self.host.clone_from(&host);
             // `host` includes both. The reconciler would merge these first, and then miss their
             // changes when it compares `host` with the previous one.
-            self.next.enforcement = None;
-            self.next.vips = None;
-        } else if self.next.enforcement.is_none()
-            && self.next.vips.is_none()
-            && self.next.remotes.is_empty()
-        {
+            next.enforcement = None;
+            next.vips = None;
+        } else if *next == KernelUpdate::default() && !is_awaited {
             return None;
         }
         self.sent += 1;
-        self.host_changed = false;
         Some(KernelUpdate {
             generation: self.sent,
             host: host.map(Box::new),
