@@ -510,7 +510,9 @@ impl Node {
     /// Updates the containers' non-Weft interfaces. Pending policy calls wait until these
     /// interfaces have rules.
     pub(crate) fn handle_other_interfaces(&mut self, others: &SecondaryInterfaces) {
-        if self.local.policies.set_others(others) {
+        if self.local.others != *others {
+            self.local.others.clone_from(others);
+            self.local.policies.containers_changed();
             self.updates.postpone_policies();
             self.local.dns_clients.containers_changed();
             self.local.vips.host_changed();
@@ -809,11 +811,12 @@ impl Node {
         let mesh = &mut self.peers.network.mesh;
         let hash_in_kernel = self.updates.policy_hash();
         let is_saved = self.durability.is_saved();
-        let has_routes = self.local.has_routes();
 
+        if self.updates.needs_host() || self.local.policies.is_changed() {
+            mesh.set(&(), self.local.host_ports().as_ref(), now);
+        }
         self.local.denials.publish(mesh, now);
         let policies = &mut self.local.policies;
-        policies.publish_host_ports(has_routes, mesh, now);
         policies.publish(hash_in_kernel, is_saved, mesh, now);
         if is_saved {
             self.peers.addresses.publish_saved(mesh, now);

@@ -47,8 +47,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use ipnet::IpNet;
-use weft_api::{ApiError, ContainerLabels, DockerHeartbeat, PodName, PolicyUpdate};
-use weft_fastpath::nat::PublishedPort;
+use weft_api::{ApiError, ContainerLabels, PodName, PolicyUpdate};
 use weft_fastpath::{BridgeName, Enforcement, Marks, Member, Permits, SecondaryInterfaces};
 use weft_gossip::{CatchUp, ClusterEntries, Mesh, PeerName};
 use weft_ipam::arbiter::Timestamp;
@@ -57,6 +56,7 @@ use weft_policy::{Direction, Node, PodIndex, Policies, fit_into_kernel};
 use crate::config::Settings;
 use crate::containers::Containers;
 use crate::containers::attachments::Attachment;
+use crate::containers::docker::DockerPlugin;
 use crate::containers::index::{Difference, Listed, NameIndex};
 use crate::peers::network::Network;
 use applied::{AppliedPolicies, Fallbacks};
@@ -64,7 +64,6 @@ pub(crate) use denials::Denials;
 pub(crate) use dns_clients::DnsClients;
 use entries::{AppliedPolicy, PolicyHash, PolicyState};
 pub(crate) use exemptions::{Exemption, Exemptions};
-use host_ports::HostPorts;
 pub use journal::JournalWrite;
 use kubernetes::Kubernetes;
 pub(crate) use lagging::Lagging;
@@ -91,15 +90,6 @@ pub(crate) struct PolicyEngine {
     exemptions: Exemptions,
     /// The addresses that have become or ceased to be backends, until the rules follow.
     changed_backends: BTreeSet<IpAddr>,
-    /// The containers' non-Weft interfaces.
-    others: SecondaryInterfaces,
-    /// The ids of the containers whose DNS queries Docker forwards from the host.
-    with_host_resolver: BTreeSet<String>,
-    /// This host's addresses and published ports.
-    host_ports: HostPorts,
-    /// Whether there were subnet routes when the host ports were published; `None` if they have
-    /// changed since.
-    host_ports_published: Option<bool>,
     /// Whether the kernel has the rules for the saved policies, and gossip has yet to deliver the
     /// remote containers that they name. Rules computed without those would interrupt allowed
     /// connections.
@@ -158,10 +148,19 @@ pub(crate) struct Workloads<'a> {
     ranges: Vec<IpNet>,
     /// Whether a Docker container is attached, or is being attached.
     has_docker: bool,
+    docker: &'a DockerPlugin,
+    /// The containers' non-Weft interfaces.
+    others: &'a SecondaryInterfaces,
 }
 
 impl<'a> Workloads<'a> {
-    pub(crate) fn new(containers: &Containers, names: &'a NameIndex, settings: &Settings) -> Self {
+    pub(crate) fn new(
+        containers: &Containers,
+        names: &'a NameIndex,
+        docker: &'a DockerPlugin,
+        others: &'a SecondaryInterfaces,
+        settings: &Settings,
+    ) -> Self {
         let local = |attachment: &Attachment| LocalContainer {
             id: attachment.key.id.clone(),
             names: attachment.names.iter().cloned().collect(),
@@ -170,7 +169,6 @@ impl<'a> Workloads<'a> {
             host_veth: attachment.key.host_veth(settings),
             addresses: containers.all_addresses(attachment),
             link_local: attachment.mac.link_local().into(),
-            ports: attachment.ports().to_vec(),
             since: attachment.since,
             is_docker: attachment.is_docker(),
             identity: if attachment.is_adopted() {
@@ -187,6 +185,8 @@ impl<'a> Workloads<'a> {
             has_docker: containers.iter().any(Attachment::is_docker),
             here: containers.connected().map(local).collect(),
             names,
+            docker,
+            others,
             ranges: settings
                 .with_ipv6(settings.range.as_slice())
                 .into_iter()
@@ -220,8 +220,6 @@ struct LocalContainer {
     addresses: BTreeSet<IpAddr>,
     /// The container's autoconfigured IPv6 link-local address.
     link_local: IpAddr,
-    /// The ports that Weft publishes for it on the host.
-    ports: Vec<PublishedPort>,
     identity: Identification,
     is_docker: bool,
     /// When the container was attached.
@@ -271,7 +269,7 @@ impl PolicyEngine {
     }
 
     /// Whether there are no policies at the moment.
-    fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.applied.is_empty() && self.kubernetes.is_empty()
     }
 
@@ -330,21 +328,6 @@ impl PolicyEngine {
         mesh.records().any(|peer| {
             mesh.has_session(peer.name) && PolicyState::of(peer).known == Some(self.hash)
         })
-    }
-
-    /// Publishes the host's addresses while there are policies or subnet routes, and its ports
-    /// while there are policies.
-    pub(crate) fn publish_host_ports(&mut self, has_routes: bool, mesh: &mut Mesh, now: Instant) {
-        if self.host_ports_published == Some(has_routes) {
-            return;
-        }
-        self.host_ports_published = Some(has_routes);
-        let entry = if self.is_empty() {
-            has_routes.then(|| HostPorts::new(&[], None, &self.others).truncated())
-        } else {
-            Some(self.host_ports.truncated())
-        };
-        mesh.set(&(), entry.as_ref(), now);
     }
 
     /// Updates our record. `in_kernel` is the hash that the reconciler has reported. It is
@@ -429,40 +412,9 @@ impl PolicyEngine {
         &self.applied
     }
 
-    /// Notes that containers were added or removed, or that their addresses have changed.
+    /// Notes that local containers, their interfaces or their resolvers have changed.
     pub(crate) fn containers_changed(&mut self) {
         self.changed |= self.had_policy;
-    }
-
-    /// Sets the containers' non-Weft interfaces. Returns whether they have changed.
-    pub(crate) fn set_others(&mut self, others: &SecondaryInterfaces) -> bool {
-        let changed = self.others != *others;
-        if changed {
-            self.others = others.clone();
-            self.host_ports_published = None;
-            self.containers_changed();
-        }
-        changed
-    }
-
-    /// Notes the containers whose DNS queries Docker forwards from the host.
-    pub(crate) fn follow_docker(&mut self, heartbeat: &DockerHeartbeat) {
-        if self.with_host_resolver != heartbeat.with_host_resolver {
-            self.with_host_resolver
-                .clone_from(&heartbeat.with_host_resolver);
-            self.containers_changed();
-        }
-    }
-
-    /// Returns this host's addresses and published ports. They are current only while there are
-    /// policies.
-    pub(crate) fn host_ports(&self) -> &HostPorts {
-        &self.host_ports
-    }
-
-    /// Returns the local containers' non-Weft interfaces.
-    pub(crate) fn other_interfaces(&self) -> &SecondaryInterfaces {
-        &self.others
     }
 
     /// Follows a change of the containers on another host.
@@ -642,12 +594,7 @@ impl PolicyEngine {
     }
 
     /// Recomputes the rules for these containers.
-    pub(crate) fn update(
-        &mut self,
-        bridge: &BridgeName,
-        workloads: &Workloads<'_>,
-        docker_ports: Option<&BTreeMap<String, Vec<String>>>,
-    ) {
+    pub(crate) fn update(&mut self, bridge: &BridgeName, workloads: &Workloads<'_>) {
         let (mut policies, pods) = self.kubernetes.with_containers(&workloads.here);
         let first = self
             .applied
@@ -660,8 +607,6 @@ impl PolicyEngine {
         let (enforcement, resolved) = self.compile(policies, pods, first, bridge, workloads);
         self.enforcement = Arc::new(enforcement);
         self.resolved = resolved;
-        self.host_ports = HostPorts::new(&workloads.here, docker_ports, &self.others);
-        self.host_ports_published = None;
         self.egress_version += 1;
         self.moves = 0;
         self.changed = false;
@@ -684,7 +629,7 @@ impl PolicyEngine {
         });
         let (mut members, closed) = self.admit(workloads.here.iter().zip(endpoints));
         // Containers may also be on a Docker network.
-        others::add_ports(&mut members, &self.others);
+        others::add_ports(&mut members, workloads.others);
         let backends = self.exemptions.backends(&policies, &members);
 
         // Build the kernel rules, omitting the rules of policies that exceed the size limits.
@@ -707,8 +652,8 @@ impl PolicyEngine {
 
         // Collect the results that the CLI and `weft doctor` report.
         let restricted_dns = docker::restricted_dns(&workloads.here, &policies, &members);
-        let mut gaps = others::gaps(&workloads.here, &enforcement, &self.others);
-        let bypassing_dns = &restricted_dns & &self.with_host_resolver;
+        let mut gaps = others::gaps(&workloads.here, &enforcement, workloads.others);
+        let bypassing_dns = &restricted_dns & &workloads.docker.with_host_resolver();
         gaps.extend(docker::resolver_gaps(&workloads.here, &bypassing_dns));
         let restricts_egress = members.values().any(|member| {
             !policies
@@ -725,7 +670,7 @@ impl PolicyEngine {
         let permitted = members.keys().cloned().collect();
         let permits = self
             .had_policy
-            .then(|| self.permits(members, &closed, workloads.has_docker));
+            .then(|| self.permits(members, &closed, workloads));
         // Protected tables survive `nft flush ruleset`. That matters even if no container here is
         // isolated, because the policies on other hosts rely on this host's anti-spoofing.
         let is_protected = self.had_policy && !(self.is_empty() && closed.is_empty());
@@ -786,15 +731,16 @@ impl PolicyEngine {
         &self,
         members: BTreeMap<String, Member>,
         closed: &[Closed],
-        has_docker: bool,
+        workloads: &Workloads<'_>,
     ) -> Permits {
         let closed_elsewhere = closed
             .iter()
-            .flat_map(|one| others::ports(&self.others, &one.host_veth));
+            .flat_map(|one| others::ports(workloads.others, &one.host_veth));
         let may_restrict = !self.is_empty() || self.missing_applied.is_some() || !closed.is_empty();
         // Closing a shared gateway bridge would cut off containers that are not on a Weft network.
-        let closes_gateway = has_docker && may_restrict && !self.others.gateway_bridge.is_shared;
-        let gateway = closes_gateway.then(|| docker::gateway_permits(&members, &self.others));
+        let closes_gateway =
+            workloads.has_docker && may_restrict && !workloads.others.gateway_bridge.is_shared;
+        let gateway = closes_gateway.then(|| docker::gateway_permits(&members, workloads.others));
         Permits {
             ports: members.into_keys().collect(),
             gateway,

@@ -40,6 +40,7 @@ pub(crate) struct Overview<'a> {
     pub(crate) network: &'a Network,
     pub(crate) allocator: Option<&'a Allocator>,
     pub(crate) containers: &'a Containers,
+    pub(crate) others: &'a weft_fastpath::SecondaryInterfaces,
     pub(crate) docker: &'a DockerPlugin,
     pub(crate) names: &'a NameIndex,
     pub(crate) policies: &'a PolicyEngine,
@@ -113,7 +114,7 @@ impl Overview<'_> {
             network: self.network,
             containers: self.containers,
             names: self.names,
-            others: self.policies.other_interfaces(),
+            others: self.others,
         }
     }
 

@@ -90,6 +90,14 @@ impl DockerPlugin {
         last.has_networks.is_some().then_some(&last.ports)
     }
 
+    /// Returns the ids of the containers whose DNS queries Docker forwards from the host.
+    pub(crate) fn with_host_resolver(&self) -> BTreeSet<String> {
+        self.last
+            .as_ref()
+            .map(|last| last.with_host_resolver.clone())
+            .unwrap_or_default()
+    }
+
     /// Returns the paths of each container's network namespace, by the id of its attachment.
     pub(crate) fn namespaces(&self) -> BTreeMap<String, Vec<PathBuf>> {
         self.last

@@ -345,14 +345,12 @@ impl Calls<'_> {
     }
 
     fn note_docker_plugin(&mut self, heartbeat: &DockerHeartbeat) -> Success {
-        let ports = self.local.docker.ports().cloned();
+        if self.local.docker.with_host_resolver() != heartbeat.with_host_resolver {
+            self.local.policies.containers_changed();
+        }
         self.local
             .docker
             .handle_heartbeat(heartbeat, &mut self.local.containers, self.now);
-        if self.local.docker.ports() != ports.as_ref() {
-            self.local.policies.containers_changed();
-        }
-        self.local.policies.follow_docker(heartbeat);
 
         // The plugin redirects the queries of restricted containers that Docker would forward
         // itself.

@@ -12,7 +12,7 @@ use ipnet::IpNet;
 use weft_api::ApiError;
 use weft_dns::Clients;
 use weft_fastpath::drops::Subject;
-use weft_fastpath::{ContainerLink, Desired};
+use weft_fastpath::{ContainerLink, Desired, SecondaryInterfaces};
 use weft_gossip::PeerName;
 
 use super::Output;
@@ -27,6 +27,7 @@ use crate::containers::{AttachRequest, Containers, HostState};
 use crate::peers::Peers;
 use crate::peers::addresses::Addresses;
 use crate::peers::network::{ClusterChanges, Network};
+use crate::policy::host_ports::HostPorts;
 use crate::policy::{Denials, DnsClients, PolicyEngine, PolicyStart, Workloads};
 use crate::reconcile::{DesiredHost, UpdateTracker};
 use crate::routes::Routes;
@@ -44,7 +45,9 @@ pub(super) struct LocalHost {
     pub(super) settings: Arc<Settings>,
     /// The attached containers.
     pub(super) containers: Containers,
-    /// The Docker plugin's health.
+    /// Their non-Weft interfaces, as the reconciler has found them.
+    pub(super) others: SecondaryInterfaces,
+    /// What the Docker plugin has reported.
     pub(super) docker: DockerPlugin,
     /// The static IPs of pods.
     pub(super) reservations: Reservations,
@@ -87,6 +90,7 @@ impl LocalHost {
             denials: Denials::default(),
             routes,
             is_snooping: false,
+            others: SecondaryInterfaces::default(),
             docker: DockerPlugin::new(now),
             vips: VipController::new(shared(), state.vips, mesh),
             reservations: Reservations::new(settings.range, mesh, addresses, now),
@@ -358,11 +362,7 @@ impl LocalHost {
 
     /// Returns the link of each port and address for which drops are counted.
     pub(super) fn drop_subjects(&self) -> BTreeMap<Subject, &LinkKey> {
-        drops::subjects(
-            &self.containers,
-            self.policies.other_interfaces(),
-            &self.settings,
-        )
+        drops::subjects(&self.containers, &self.others, &self.settings)
     }
 
     /// Records the connections that policies denied at `time`, with the policy that denied each.
@@ -372,7 +372,13 @@ impl LocalHost {
         time: &str,
         connections: Vec<(u8, SocketAddr, SocketAddr)>,
     ) {
-        let workloads = Workloads::new(&self.containers, &self.names, &self.settings);
+        let workloads = Workloads::new(
+            &self.containers,
+            &self.names,
+            &self.docker,
+            &self.others,
+            &self.settings,
+        );
         for one in connections {
             self.denials.add(
                 one,
@@ -425,7 +431,7 @@ impl LocalHost {
             return None;
         }
         self.dns_clients
-            .poll_update(&self.containers, &self.policies)
+            .poll_update(&self.containers, &self.others, &self.policies)
     }
 
     /// Recomputes the routes, the VIP plan and the policies if their inputs have changed.
@@ -438,7 +444,7 @@ impl LocalHost {
             network,
             containers: &self.containers,
             names: &self.names,
-            others: self.policies.other_interfaces(),
+            others: &self.others,
         };
         let routes_have_changed = self.routes.update_plan(&context);
         if let Some(previous) = self.vips.update_plan(&context) {
@@ -462,8 +468,13 @@ impl LocalHost {
         if policies_have_changed {
             self.policies.update(
                 &self.settings.kernel.bridge,
-                &Workloads::new(&self.containers, &self.names, &self.settings),
-                self.docker.ports(),
+                &Workloads::new(
+                    &self.containers,
+                    &self.names,
+                    &self.docker,
+                    &self.others,
+                    &self.settings,
+                ),
             );
             self.containers
                 .set_closed(self.policies.resolved().closed_ports());
@@ -471,6 +482,22 @@ impl LocalHost {
         if routes_have_changed || policies_have_changed {
             updates.compare_host();
         }
+    }
+
+    /// Returns the record entry with the host's addresses while there are policies or subnet
+    /// routes, and with its ports while there are policies.
+    pub(super) fn host_ports(&self) -> Option<HostPorts> {
+        let all = if !self.policies.is_empty() {
+            HostPorts::new(&self.containers, &self.docker, &self.others, &self.settings)
+        } else if self.has_routes() {
+            HostPorts {
+                addresses: self.others.host_addresses.clone(),
+                ..HostPorts::default()
+            }
+        } else {
+            return None;
+        };
+        Some(all.truncated())
     }
 
     /// Returns the desired links and firewall of this host.
@@ -482,7 +509,7 @@ impl LocalHost {
             ..
         } = self;
         let rules = containers.firewall(
-            policies.other_interfaces(),
+            &self.others,
             vips.plan().kernel.clone(),
             self.routes.plan().clone(),
         );
@@ -535,6 +562,7 @@ impl LocalHost {
             network: &peers.network,
             allocator: peers.addresses.allocator.as_ref(),
             containers: &self.containers,
+            others: &self.others,
             docker: &self.docker,
             routes: &self.routes,
             names: &self.names,
@@ -550,6 +578,12 @@ impl LocalHost {
     }
 
     pub(super) fn workloads(&self) -> Workloads<'_> {
-        Workloads::new(&self.containers, &self.names, &self.settings)
+        Workloads::new(
+            &self.containers,
+            &self.names,
+            &self.docker,
+            &self.others,
+            &self.settings,
+        )
     }
 }

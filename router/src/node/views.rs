@@ -80,7 +80,7 @@ impl Node {
             network,
             containers,
             names: &names,
-            others: policies.other_interfaces(),
+            others: &self.local.others,
         };
         if vips.compute_plan(&context) != *vips.plan() {
             return Some("VIPs");

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use weft_dns::{Client, Clients};
+use weft_fastpath::SecondaryInterfaces;
 
 use super::PolicyEngine;
 use crate::containers::Containers;
@@ -29,6 +30,7 @@ impl DnsClients {
     pub(crate) fn poll_update(
         &mut self,
         containers: &Containers,
+        others: &SecondaryInterfaces,
         engine: &PolicyEngine,
     ) -> Option<Clients> {
         let policies = engine.resolved().policies();
@@ -41,9 +43,7 @@ impl DnsClients {
             let pod = attachment.pod_name();
             // Until Docker describes a container, it counts as being on an `--internal` network,
             // whose queries are not forwarded, unless it has a port on `docker_gwbridge`.
-            let has_gateway = containers
-                .gateway_check(attachment, engine.other_interfaces())
-                .is_some();
+            let has_gateway = containers.gateway_check(attachment, others).is_some();
             Client {
                 is_internal: attachment.registration.is_internal
                     || (attachment.awaits_docker() && !has_gateway),

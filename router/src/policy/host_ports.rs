@@ -2,7 +2,7 @@
 //! follows a connection on any host. The ports are published only while there are policies, and the
 //! addresses also while there are subnet routes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
@@ -12,7 +12,10 @@ use weft_gossip::RecordEntry;
 use weft_gossip::schema::{Schema, Unreadable};
 use weft_schema::{Kind, record as wire};
 
-use super::{LocalContainer, others};
+use super::others;
+use crate::config::Settings;
+use crate::containers::Containers;
+use crate::containers::docker::DockerPlugin;
 use crate::containers::schema::{port_from_wire, port_to_wire};
 
 /// The most addresses, and the most ports, in a record. They bound what one change sends to every
@@ -41,33 +44,34 @@ pub(crate) struct Publisher {
 }
 
 impl HostPorts {
-    /// Describes this host. `docker_ports` has the ports that Docker publishes, by container id, if
-    /// they are known.
-    pub(super) fn new(
-        here: &[LocalContainer],
-        docker_ports: Option<&BTreeMap<String, Vec<String>>>,
+    /// Describes this host.
+    pub(crate) fn new(
+        containers: &Containers,
+        docker: &DockerPlugin,
         others: &SecondaryInterfaces,
+        settings: &Settings,
     ) -> Self {
+        let docker_ports = docker.ports();
         let mut host = Self {
             addresses: others.host_addresses.clone(),
             ..Self::default()
         };
-        for container in here {
-            let mut ports = container.ports.clone();
+        for container in containers.connected() {
+            let mut ports = container.ports().to_vec();
             let mut proxy = None;
-            host.is_truncated |= container.is_docker && docker_ports.is_none();
-            if let Some(texts) = docker_ports.and_then(|ports| ports.get(&container.id)) {
+            host.is_truncated |= container.is_docker() && docker_ports.is_none();
+            if let Some(texts) = docker_ports.and_then(|ports| ports.get(&container.key.id)) {
                 ports.extend(
                     texts
                         .iter()
                         .filter_map(|text| text.parse::<PublishedPort>().ok()),
                 );
-                proxy = others::addresses(others, container)
+                proxy = others::addresses(others, container.key.host_veth(settings))
                     .find_map(|address| host.on_link_with(address));
             }
             if !ports.is_empty() {
                 host.publishers.push(Publisher {
-                    addresses: container.addresses.clone(),
+                    addresses: containers.all_addresses(container),
                     ports,
                     proxy,
                 });
@@ -77,7 +81,7 @@ impl HostPorts {
     }
 
     /// Returns the part that fits into the record.
-    pub(super) fn truncated(&self) -> Self {
+    pub(crate) fn truncated(&self) -> Self {
         let addresses = self.addresses.iter().copied().take(GOSSIP_LIMIT).collect();
         let mut part = Self {
             addresses,

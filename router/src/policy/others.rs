@@ -124,12 +124,9 @@ pub(super) fn ports(others: &SecondaryInterfaces, host_veth: &str) -> impl Itera
 /// Returns a container's addresses on non-Weft bridges.
 pub(super) fn addresses(
     others: &SecondaryInterfaces,
-    container: &LocalContainer,
+    host_veth: Option<String>,
 ) -> impl Iterator<Item = IpAddr> {
-    let interfaces = container
-        .host_veth
-        .as_ref()
-        .and_then(|host_veth| others.containers.get(host_veth));
+    let interfaces = host_veth.and_then(|host_veth| others.containers.get(&host_veth));
     let ports = interfaces
         .into_iter()
         .flatten()

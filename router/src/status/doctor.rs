@@ -91,8 +91,10 @@ impl Overview<'_> {
         add(findings, self.docker.differences());
         add(findings, self.docker.container_problems(containers));
 
-        let others = self.policies.other_interfaces();
-        add(findings, docker_dns::second_resolvers(containers, others));
+        add(
+            findings,
+            docker_dns::second_resolvers(containers, self.others),
+        );
         add(findings, unpublished(containers));
         add(findings, self.name_server_problem());
 

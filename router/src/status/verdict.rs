@@ -93,7 +93,13 @@ pub(crate) fn evaluate(
 fn pairs(overview: &Overview<'_>, from: &str, to: &str) -> Result<Vec<(IpAddr, IpAddr)>, ApiError> {
     let resolved = overview.policies.resolved();
     let pods = overview.policies.pods();
-    let workloads = Workloads::new(overview.containers, overview.names, overview.settings);
+    let workloads = Workloads::new(
+        overview.containers,
+        overview.names,
+        overview.docker,
+        overview.others,
+        overview.settings,
+    );
     let clients = resolved.addresses_called(from, &workloads, pods)?;
     let servers = resolved.addresses_called(to, &workloads, pods)?;
     check_count(clients.len() * servers.len())?;

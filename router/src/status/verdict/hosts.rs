@@ -21,7 +21,12 @@ pub(super) struct Host<'a> {
 impl<'a> Host<'a> {
     fn read(record: &'a Record, overview: &Overview<'_>) -> Self {
         let mut ports = if record.name == overview.settings.me {
-            overview.policies.host_ports().clone()
+            HostPorts::new(
+                overview.containers,
+                overview.docker,
+                overview.others,
+                overview.settings,
+            )
         } else {
             // Routers gossip their ports only while there are policies. A missing entry then means
             // that the ports are unknown. Without policies, no verdict depends on them.
