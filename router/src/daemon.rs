@@ -13,6 +13,7 @@
 //!  stop:   close the sockets; bridge, containers and state stay for the next start
 //! ```
 
+mod audit;
 mod boot;
 mod catalogue;
 mod refusal;
@@ -59,6 +60,7 @@ use crate::status::counters;
 use crate::status::io::journal;
 use crate::store::io as store;
 use crate::store::io::{Loaded, Store, Writer, protection};
+use audit::Audit;
 pub use boot::guard;
 pub use catalogue::idle_metrics;
 pub use refusal::{check, overlapping_route};
@@ -175,6 +177,7 @@ fn died(component: &str) -> anyhow::Error {
 /// The control plane, with the sources of its events and the components that execute its outputs.
 struct Daemon {
     node: Node,
+    audit: Option<Audit>,
     store: Writer,
     /// Keeps other routers off the bridge.
     claim: BridgeClaim,
@@ -256,6 +259,7 @@ impl Daemon {
         let firewalls = FirewallWatch::spawn(&config, &desired)
             .context("cannot start monitoring the host's other firewalls")?;
         firewalld::keep_trusted(config.bridge.to_string()).context("cannot watch firewalld")?;
+        let audit = Audit::new(&desired);
         let (jobs, answers) = reconciler::spawn(fastpath, desired, listening, firewalls)
             .context("cannot start the reconciler")?;
         let mut housekeeping = interval_at(
@@ -267,6 +271,7 @@ impl Daemon {
         Ok(Self {
             mtu: node.mtu(),
             node,
+            audit,
             store,
             claim,
             transport,
@@ -304,6 +309,9 @@ impl Daemon {
             self.node.set_clock(clock::unix_time(), clock::now());
             self.execute();
             self.handle_timers();
+            if let Some(audit) = &mut self.audit {
+                audit.check(&self.node);
+            }
             if self.must_stop {
                 return Ok(StopReason::Stop);
             }
@@ -513,7 +521,12 @@ impl Daemon {
                     self.store.write(state, self.node.directory_to_save());
                 }
                 Output::SavePods(write) => self.store.write_pods(write),
-                Output::KernelUpdate(update) => self.send_job(Job::Update(update)),
+                Output::KernelUpdate(update) => {
+                    if let Some(audit) = &mut self.audit {
+                        audit.add(&update);
+                    }
+                    self.send_job(Job::Update(update));
+                }
                 Output::Connect(call, link) => self.send_with_descriptors(call, link),
                 Output::Inspect(call, inspection) => self.inspect(call, inspection),
                 Output::Reply(call, result) => self.answer(call, result),

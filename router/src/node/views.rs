@@ -54,7 +54,7 @@ impl Node {
     }
 
     /// Computes the desired state afresh, and names the part in which the incremental result
-    /// differs. `sent` is the sum of all kernel updates. This is slow, and meant for the simulator.
+    /// differs. `sent` is the sum of all kernel updates. This is slow, and meant for tests.
     #[must_use]
     pub fn find_divergence(&self, sent: &DesiredKernel) -> Option<&'static str> {
         let network = &self.peers.network;
@@ -97,6 +97,10 @@ impl Node {
 
         if sent.local != self.desired_host() {
             return Some("links and rules");
+        }
+        let published = network.mesh.own_record().entries.get(&()).readable();
+        if published != self.local.host_ports() {
+            return Some("host ports");
         }
         if sent.remotes != Remotes::new(network.remotes(), sent.local.links.mac) {
             return Some("peers");

@@ -1,4 +1,4 @@
-//! The full computation, against which the simulator checks the incremental one.
+//! The full computation, against which tests check the incremental one.
 
 use weft_fastpath::BridgeName;
 use weft_policy::{Objects, Pod};
@@ -9,12 +9,18 @@ use crate::containers::index::Listed;
 
 impl PolicyEngine {
     /// Whether the rules are those that the applied policies give if every container is resolved by
-    /// itself, without identities. The policies of Kubernetes are left out.
+    /// itself, without identities. Rules from Kubernetes are not checked.
     pub(crate) fn matches_full_computation(
         &self,
         bridge: &BridgeName,
         workloads: &Workloads<'_>,
     ) -> bool {
+        if !self.had_policy {
+            return self.enforcement.is_empty();
+        }
+        if self.kubernetes.is_in_use() {
+            return true;
+        }
         let remote = |container: &Listed| {
             let Listed {
                 id, labels, named, ..

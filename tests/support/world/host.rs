@@ -340,14 +340,12 @@ impl Host {
         }
     }
 
-    /// Checks what the router has derived incrementally, in a cluster with policies or routes.
+    /// Checks what the router has derived incrementally.
     fn compare_with_full_computation(&mut self) {
         let Some(Router { node, sent, .. }) = &self.router else {
             return;
         };
-        let is_checked =
-            sent.local.enforcement.has_tables() || !sent.local.rules.subnets.routes.is_empty();
-        if is_checked && let Some(part) = node.find_divergence(sent) {
+        if let Some(part) = node.find_divergence(sent) {
             self.effects.push_back(Effect::Broken(format!(
                 "the {part} differ from a full computation"
             )));
