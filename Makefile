@@ -300,10 +300,11 @@ e2e-kernel: tested
 	@tests/kernels/e2e.sh $(DEBIAN)
 
 # BEFORE=weft.deb: upgrades from this package, and not from that of the baseline.
-### the Debian package and the archive, on a fresh Debian in a virtual machine
+### the Debian package, the archive and a rebooting gateway, on a fresh Debian in a virtual machine
 e2e-package: tested
 	@tests/package/debian.sh $(BEFORE)
 	@tests/package/archive.sh
+	@tests/package/gateway.sh
 
 # MODES="k3s helm": only these. Needs micromamba, which installs Kubernetes into
 # ~/.cache/weft-kubernetes (WEFT_KUBERNETES).
