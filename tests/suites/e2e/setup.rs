@@ -548,7 +548,7 @@ fn only_a_first_set_up_refuses_a_range_that_the_host_talks_to() -> Result<()> {
             .host()
             .netns()
             .run(|| Ok(TcpStream::connect("10.112.9.9:22")?))?;
-        let token = shell(first, "./weft token")?;
+        let token = weft(first, "token", "", 0)?;
         refused(second, "join -", &token, 1, "from 10.112.9.9")?;
         check_is_clean(second)?;
         weft(second, "join - --force", &token, 0)?;
