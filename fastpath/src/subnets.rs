@@ -145,6 +145,13 @@ impl SubnetRoutes {
             .map(|(subnet, _)| *subnet)
     }
 
+    /// Returns the subnets behind other hosts that this host reaches without the overlay.
+    pub fn on_link(&self, host: &HostRouting) -> BTreeSet<IpNet> {
+        let mut targets = self.targets(host);
+        targets.retain(|prefix, target| target.is_on_link && self.routes.contains_key(prefix));
+        targets.into_keys().collect()
+    }
+
     fn prefixes(&self) -> impl Iterator<Item = IpNet> {
         self.routes.keys().chain(self.own.keys()).copied()
     }

@@ -488,6 +488,7 @@ impl Node {
         self.handle_other_interfaces(&status.others);
         let LocalHost { routes, vips, .. } = &mut self.local;
         routes.follow_reach(&status.reach, &mut self.peers.network, now);
+        routes.set_on_link(&status.on_link);
         vips.set_nics(status.nics.clone(), status.check(Component::VipRules).err());
         vips.set_written(&status.vips);
 

@@ -201,6 +201,12 @@ impl Routes {
         }
     }
 
+    /// Saves which subnets the host reaches without the overlay, for its next boot.
+    pub(crate) fn set_on_link(&mut self, subnets: &BTreeSet<IpNet>) {
+        self.is_unsaved |= self.saved.on_link != *subnets;
+        self.saved.on_link.clone_from(subnets);
+    }
+
     /// Returns how a router reaches a subnet; `None` if it does not announce it.
     fn reach(&self, peer: PeerName, subnet: &IpNet) -> Option<Reach> {
         Some(self.announced.get(&peer)?.get(subnet)?.reach)
@@ -305,7 +311,6 @@ impl Routes {
             .collect();
         self.choose(&hops, network);
         self.update_served(&network.mesh);
-        self.update_on_link(&context.others.host_addresses);
         self.limit_hops(&mut hops, network);
 
         let is_idle = self.saved.known.is_empty() && self.settings.kernel.routed_subnets.is_empty();
@@ -334,15 +339,6 @@ impl Routes {
             .collect();
         self.is_unsaved |= served != self.saved.served;
         self.saved.served = served;
-    }
-
-    fn update_on_link(&mut self, networks: &BTreeSet<IpNet>) {
-        let known = self.saved.known.keys().copied();
-        let on_link = known
-            .filter(|subnet| networks.iter().any(|network| network.contains(subnet)))
-            .collect();
-        self.is_unsaved |= on_link != self.saved.on_link;
-        self.saved.on_link = on_link;
     }
 
     /// Keeps only the remote announcers that [`next_hops`] selects.

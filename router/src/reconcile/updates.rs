@@ -70,6 +70,8 @@ pub struct KernelStatus {
     pub underlay: Option<Vec<weft_fastpath::UnderlayAddress>>,
     /// How the host reaches each subnet that it announces.
     pub reach: BTreeMap<ipnet::IpNet, weft_fastpath::Reach>,
+    /// The subnets of other hosts that it reaches without the overlay.
+    pub on_link: BTreeSet<ipnet::IpNet>,
     /// All container links in the kernel; `None` if the reconciler did not list them for this
     /// status.
     pub links: Option<Vec<AttachedLink>>,

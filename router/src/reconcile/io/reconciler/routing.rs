@@ -30,6 +30,7 @@ pub(super) async fn observe(
     let result = fastpath.subnets.observe(subnets, routing).await;
     status.problems.set(Component::SubnetGuard, result.err());
     status.reach = routing.reach(subnets);
+    status.on_link = subnets.on_link(routing);
     *routing != before
 }
 
