@@ -70,20 +70,21 @@ impl Prerequisites {
         Ok(check::overlapping(needs, &routes))
     }
 
-    /// Writes the routes that keep packets for containers off the default route.
+    /// Writes the routes that keep packets for containers off the default route. Once the subnets
+    /// `have_guard`, it removes the routes of the boot and of former ranges.
     ///
     /// # Errors
     /// Fails if a netlink request times out, or the kernel rejects a route.
-    pub async fn guard_ranges(&mut self, needs: &Needs) -> Result<(), Error> {
+    pub async fn guard_ranges(&mut self, needs: &Needs, have_guard: bool) -> Result<(), Error> {
         ranges::add(&self.kernel, needs).await?;
-        if !self.has_pruned_ranges {
+        if have_guard && !self.has_pruned_ranges {
             ranges::retain(&self.kernel, &self.bridge, &needs.ranges).await?;
             self.has_pruned_ranges = true;
         }
         Ok(())
     }
 
-    /// Keeps packets for these prefixes off the default route, until a router's first
+    /// Keeps packets for these prefixes off the default route, until a router calls
     /// [`Self::guard_ranges`].
     ///
     /// # Errors

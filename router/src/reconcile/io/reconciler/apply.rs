@@ -358,8 +358,9 @@ async fn maintain_prerequisites(
         problems.set(Component::OtherAddresses, or_error(found));
     }
     // The kernel sends no notification for IPv4 routes that are removed with their interface.
-    if changed.routes || changed.links {
-        let result = prerequisites.guard_ranges(&needs).await;
+    if changed.routes || changed.links || changed.subnets {
+        let have_guard = problems.of(Component::SubnetGuard).is_none();
+        let result = prerequisites.guard_ranges(&needs, have_guard).await;
         problems.set(Component::RangeGuard, result.err());
     }
     // For the same reason, a route problem is checked again after a link change.
