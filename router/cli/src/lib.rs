@@ -249,7 +249,10 @@ fn read_config(args: &Args) -> Result<ConfigFile, CliError> {
     if may_be_missing && args.config.as_ref().is_some_and(|path| !path.exists()) {
         return Ok(ConfigFile::default());
     }
-    let starts_router = matches!(args.command, Init(_) | Join { .. } | Launch { .. });
+    let starts_router = matches!(
+        args.command,
+        Init(_) | Join { .. } | Launch { guard: false, .. }
+    );
     let reader = if starts_router {
         Reader::Router
     } else {
