@@ -175,8 +175,9 @@ pub(super) fn run(
     let history = history(context, &host, &router.state_dir, brings_keys)?;
     let plan = Plan::new(&host, &history, token.as_ref(), given)?;
     let had_bridge = nix::net::if_::if_nametoindex(router.bridge.as_str()).is_ok();
-    // A bridge shows that Weft has run here, and that containers may depend on the router.
-    if plan.is_first
+    // A config file may have been provisioned. A bridge or installed files show that Weft has run.
+    let is_untouched = plan.is_first || (plan.is_new && installed.is_empty());
+    if is_untouched
         && !had_bridge
         && let Some(config) = plan.config()
     {

@@ -566,6 +566,12 @@ fn a_first_set_up_refuses_a_dns_server_on_all_addresses() -> Result<()> {
         let server = bind("[::]:53")?;
         refused(machine, "init", "", 1, "`--no-dns`")?;
         check_is_clean(machine)?;
+        shell(
+            machine,
+            "mkdir /etc/weft; printf 'cluster-id = \"%032d\"' 1 >/etc/weft/weft.toml",
+        )?;
+        refused(machine, "init --secret-file none", "", 1, "`--no-dns`")?;
+        shell(machine, "rm -r /etc/weft")?;
         weft(machine, "init --no-dns", "", 0)?;
         weft(machine, "uninstall --yes", "", 0)?;
 

@@ -62,6 +62,10 @@ impl Installed {
         Ok(installed)
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.paths.is_empty()
+    }
+
     pub(super) fn contains(&self, path: &Path) -> bool {
         self.paths.iter().any(|listed| listed == path)
     }
