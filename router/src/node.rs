@@ -282,9 +282,7 @@ impl Node {
     /// rejects it.
     fn attempt(&mut self, call: Call, now: Instant) {
         let attempt = self.execute(&call, now);
-        if attempt.is_ok() {
-            self.updates.compare_host();
-        }
+        self.updates.compare_host();
         match attempt {
             Ok(Success::Now(response)) => self.reply_now(call.id, Ok(response)),
             Ok(Success::Saved(response)) => self.reply(call.id, Ok(response), now),
