@@ -18,7 +18,7 @@ use crate::vip::io::vip_mark;
 
 /// The names that only container runtimes, kube-proxy and other container networks give to
 /// interfaces, without their trailing digits.
-const INTERNAL: [&str; 25] = [
+const INTERNAL: [&str; 26] = [
     "cilium_host",
     "cilium_net",
     "cilium_wg",
@@ -37,6 +37,7 @@ const INTERNAL: [&str; 25] = [
     "kube-ipvs",
     "lxcbr",
     "lxdbr",
+    "lxdfan",
     "nodelocaldns",
     "podman",
     "tunl",
