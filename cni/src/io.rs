@@ -6,5 +6,6 @@ pub(crate) mod environment;
 pub(crate) mod fault;
 pub(crate) mod host;
 mod inspect;
+pub(crate) mod loopback;
 mod pending;
 pub(crate) mod stdio;

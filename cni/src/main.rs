@@ -3,7 +3,8 @@
 //! It reads environment variables and a configuration from stdin, sends a request to the router,
 //! and prints the result in the format of the CNI specification (1.1.0). The router does the actual
 //! work. Invoked as `weft-net`, the plugin attaches pods. Invoked as `weft-ipam`, it only allocates
-//! addresses for other plugins. With the argument `netavark`, it serves Podman 5.
+//! addresses for other plugins, and as `loopback` it only sets `lo` up. With the argument
+//! `netavark`, it serves Podman 5.
 
 mod arguments;
 mod call;
@@ -71,10 +72,10 @@ fn run(version: &mut Version) -> Result<Document, Error> {
     let mut host = io::host::ThisHost::new(&conf, &environment, input);
     io::fault::reached("parsed");
 
-    let result = if environment.name == "weft-ipam" {
-        run_ipam(&call, &conf, &mut host)?
-    } else {
-        run_net(&call, &conf, &mut host)?
+    let result = match environment.name.as_str() {
+        "weft-ipam" => run_ipam(&call, &conf, &mut host)?,
+        "loopback" => io::loopback::run(&call, &conf)?,
+        _ => run_net(&call, &conf, &mut host)?,
     };
     io::fault::reached("done");
     Ok(result.map(|result| result.document(*version)))

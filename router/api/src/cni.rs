@@ -213,6 +213,10 @@ pub fn pending_directory(socket: &Path) -> PathBuf {
     socket.with_file_name("pending-del")
 }
 
+/// Begins the errors of Weft's `loopback` plugin. The installer recognises the binary of any
+/// release by this text, so it must never change.
+pub const LOOPBACK_SIGNATURE: &str = "the loopback plugin that Weft has installed";
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -65,7 +65,8 @@ mod token;
 pub use answer::{Answer, Response};
 pub use client::{CALL_PATH, Client, attach_socket};
 pub use cni::{
-    CniAdd, CniAttached, CniLease, CniName, CniRoute, PendingOperation, PodName, pending_directory,
+    CniAdd, CniAttached, CniLease, CniName, CniRoute, LOOPBACK_SIGNATURE, PendingOperation,
+    PodName, pending_directory,
 };
 pub use docker::{DockerContainer, DockerHeartbeat, IgnoredOption, StoppedContainer};
 pub use entries::{EntryState, ListedEntry};

@@ -23,7 +23,9 @@ use std::{
 };
 
 use anyhow::Context as _;
-use weft_api::{PendingOperation, Response, pending_directory, sibling_program};
+use weft_api::{
+    LOOPBACK_SIGNATURE, PendingOperation, Response, pending_directory, sibling_program,
+};
 
 use super::{
     Context,
@@ -39,6 +41,10 @@ use weft_router::reconcile::io::firewalld;
 pub(super) const PLUGIN: &str = "weft-net";
 /// The file name under which the same binary acts as an IPAM plugin.
 const IPAM: &str = "weft-ipam";
+/// The plugin without which containerd starts no pod. k3s and RKE2 leave it to the pod network.
+const LOOPBACK: &str = "loopback";
+/// How much of a binary is searched for [`LOOPBACK_SIGNATURE`], in bytes.
+const BINARY_LIMIT: u64 = 16 << 20;
 /// The standard and the Debian CNI plugin directories, relative to the host's root directory.
 const USUAL_BIN_DIR: &str = "opt/cni/bin";
 const DEBIAN_BIN_DIR: &str = "usr/lib/cni";
@@ -144,7 +150,7 @@ fn create_directory(path: &Path, mode: u32) -> anyhow::Result<()> {
         .with_context(|| format!("cannot create the directory {}", path.display()))
 }
 
-/// Installs the plugin binary in `directory` as both `weft-net` and `weft-ipam`.
+/// Installs the plugin binary in `directory` under each of its names.
 fn install_plugin(source: &Path, directory: &Path) -> anyhow::Result<Vec<String>> {
     let plugin = directory.join(PLUGIN);
     let ipam = directory.join(IPAM);
@@ -154,7 +160,42 @@ fn install_plugin(source: &Path, directory: &Path) -> anyhow::Result<Vec<String>
         install_binary(from, to).with_context(|| format!("cannot install {}", to.display()))?;
         lines.push(format!("installed {}", to.display()));
     }
+
+    let loopback = directory.join(LOOPBACK);
+    let is_installed = install_loopback(source, &loopback)
+        .with_context(|| format!("cannot install {}", loopback.display()))?;
+    if is_installed {
+        lines.push(format!("installed {}", loopback.display()));
+    }
     Ok(lines)
+}
+
+/// Installs `loopback`; returns false if the host has another one. It is a copy and no link, or
+/// else a later `cp` of another `loopback` would overwrite `weft-net` too.
+fn install_loopback(source: &Path, to: &Path) -> io::Result<bool> {
+    if is_our_loopback(to) {
+        copy_binary(source, to)?.rename(to)?;
+        return Ok(true);
+    }
+    if fs::symlink_metadata(to).is_ok() {
+        return Ok(false);
+    }
+    // Unlike a rename, this spares a file that another installer has written in the meantime.
+    let temporary = copy_binary(source, to)?;
+    match fs::hard_link(&temporary.0, to) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(false),
+        linked => linked.map(|()| true),
+    }
+}
+
+fn is_our_loopback(path: &Path) -> bool {
+    if !fs::symlink_metadata(path).is_ok_and(|file| file.is_file()) {
+        return false;
+    }
+    let mut bytes = Vec::new();
+    let read = File::open(path).and_then(|file| file.take(BINARY_LIMIT).read_to_end(&mut bytes));
+    let signature = LOOPBACK_SIGNATURE.as_bytes();
+    read.is_ok() && bytes.windows(signature.len()).any(|part| part == signature)
 }
 
 /// Returns Debian's plugin directory, `ROOT/usr/lib/cni`, if it exists and `bin_dir` is
@@ -189,7 +230,8 @@ fn copies(bin_dir: &Path) -> Vec<PathBuf> {
         .into_iter()
         .chain(debian_directory(bin_dir));
     directories
-        .flat_map(|directory| [directory.join(IPAM), directory.join(PLUGIN)])
+        .flat_map(|directory| [LOOPBACK, IPAM, PLUGIN].map(|name| directory.join(name)))
+        .filter(|path| !path.ends_with(LOOPBACK) || is_our_loopback(path))
         .collect()
 }
 
@@ -280,16 +322,20 @@ fn install_binary(from: &Path, to: &Path) -> io::Result<()> {
     {
         return temporary.rename(to);
     }
+    copy_binary(from, to)?.rename(to)
+}
 
+/// Copies a binary to a temporary file beside `to`, and closes it: the kernel executes no file that
+/// is open for writing.
+fn copy_binary(from: &Path, to: &Path) -> io::Result<Temporary> {
+    let temporary = Temporary::new(to)?;
     let mut source = File::open(from)?;
     let mut target = temporary.create(0o755)?;
     io::copy(&mut source, &mut target)?;
     // Override the umask, because other users may execute the plugin.
     target.set_permissions(fs::Permissions::from_mode(0o755))?;
     target.sync_all()?;
-    // The kernel executes no file that is open for writing, so it is closed before the rename.
-    drop(target);
-    temporary.rename(to)
+    Ok(temporary)
 }
 
 fn install_text(text: &str, to: &Path) -> io::Result<()> {

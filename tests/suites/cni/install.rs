@@ -78,3 +78,31 @@ fn a_host_reaches_the_pods_of_others_before_it_has_one() -> Result<()> {
         wait_reaches(hosts[0].netns(), far.address(), Duration::from_secs(10)).map(drop)
     })
 }
+
+#[test]
+fn the_installed_loopback_needs_no_router_and_is_uninstalled() -> Result<()> {
+    scenario(|fabric| {
+        let host = fabric.host("host1")?;
+        install(fabric, &host)?;
+        let bin = fabric.home().join("bin");
+        let runtime = Runtime::new(host.netns(), &[&bin]);
+        let container = fabric.container("c1")?;
+        let attachment = Attachment::new("first", container.netns());
+        let list = json!({"cniVersion": "1.0.0", "name": "lo", "plugins": [{"type": "loopback"}]});
+        let list = Conflist::parse(&list.to_string())?;
+
+        container.netns().ip("link set lo down")?;
+        runtime.add(&list, &attachment)?;
+        ensure!(container.netns().ip("link show lo")?.contains(",UP"));
+        runtime.check(&list, &attachment)?;
+        container.netns().ip("link set lo down")?;
+        ensure!(runtime.check(&list, &attachment).is_err());
+        runtime.del(&list, &attachment)?;
+
+        let bin_dir = format!("--bin-dir={}", bin.display());
+        let conf_dir = format!("--conf-dir={}", fabric.home().join("conf").display());
+        host.expect(&["cni", "uninstall", &bin_dir, &conf_dir])?;
+        ensure!(std::fs::read_dir(&bin)?.count() == 0);
+        Ok(())
+    })
+}

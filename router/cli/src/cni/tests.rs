@@ -14,7 +14,7 @@ impl Bench {
     fn new() -> Self {
         let dir = Directory::new();
         let from = dir.path().join("shipped");
-        fs::write(&from, "program").unwrap();
+        fs::write(&from, LOOPBACK_SIGNATURE).unwrap();
         let dirs = CniDirs {
             bin_dir: dir.path().join("opt/bin"),
             conf_dir: dir.path().join("etc/net.d"),
@@ -63,7 +63,7 @@ fn install_is_idempotent_and_uninstall_reverts_it() {
     bench.install();
     assert_eq!(
         fs::read_to_string(bench.bin("weft-net")).unwrap(),
-        "program"
+        LOOPBACK_SIGNATURE
     );
     assert_eq!(
         fs::metadata(bench.bin("weft-net")).unwrap().ino(),
@@ -75,19 +75,42 @@ fn install_is_idempotent_and_uninstall_reverts_it() {
         0o755
     );
     assert_eq!(fs::metadata(bench.conf()).unwrap().mode() & 0o777, 0o644);
-    fs::write(bench.dir.path().join("shipped"), "newer").unwrap();
+    let newer = format!("newer: {LOOPBACK_SIGNATURE}");
+    fs::write(bench.dir.path().join("shipped"), &newer).unwrap();
     let lines = bench.install();
-    assert!(lines[2].ends_with("is up to date"), "{lines:?}");
-    assert_eq!(fs::read_to_string(bench.bin("weft-ipam")).unwrap(), "newer");
-    assert_eq!(bench.files(), 3, "nothing is left beside");
+    assert!(lines[3].ends_with("is up to date"), "{lines:?}");
+    for name in [IPAM, LOOPBACK] {
+        assert_eq!(fs::read_to_string(bench.bin(name)).unwrap(), newer);
+    }
+    assert_eq!(bench.files(), 4, "nothing is left beside");
     let note = pending_directory(&bench.socket()).join("installed");
     assert_eq!(
         fs::read_to_string(&note).unwrap(),
         r#"{"verb":"installed"}"#
     );
-    assert_eq!(bench.uninstall().len(), 3);
+    assert_eq!(bench.uninstall().len(), 4);
     assert!(bench.files() == 0 && !note.exists());
     assert!(bench.uninstall().is_empty(), "again is fine");
+}
+
+#[test]
+fn another_loopback_is_neither_replaced_nor_removed() {
+    let bench = Bench::new();
+    let loopback = bench.bin(LOOPBACK);
+    bench.install();
+    fs::write(&loopback, "theirs").unwrap();
+    assert_ne!(fs::read_to_string(bench.bin(PLUGIN)).unwrap(), "theirs");
+    bench.install();
+    bench.uninstall();
+    assert_eq!(fs::read_to_string(&loopback).unwrap(), "theirs");
+
+    // As on k3s: the target of the link is not mounted into the installer's container.
+    fs::remove_file(&loopback).unwrap();
+    std::os::unix::fs::symlink("missing", &loopback).unwrap();
+    bench.install();
+    bench.uninstall();
+    assert!(loopback.is_symlink());
+    assert_eq!(bench.files(), 1);
 }
 
 #[test]
@@ -101,7 +124,7 @@ fn other_plugins_are_in_the_chain_only_where_they_exist() {
     );
     fs::write(bench.bin("bandwidth"), "").unwrap();
     let lines = bench.install();
-    assert!(lines[2].starts_with("updated"), "{lines:?}");
+    assert!(lines[3].starts_with("updated"), "{lines:?}");
     assert!(
         fs::read_to_string(bench.conf())
             .unwrap()
@@ -125,8 +148,11 @@ fn the_plugin_is_also_where_the_runtimes_of_debian_look_for_it() {
             .unwrap()
             .contains("bandwidth")
     );
-    for name in ["weft-net", "weft-ipam"] {
-        assert_eq!(fs::read_to_string(debian.join(name)).unwrap(), "program");
+    for name in ["weft-net", "weft-ipam", "loopback"] {
+        assert_eq!(
+            fs::read_to_string(debian.join(name)).unwrap(),
+            LOOPBACK_SIGNATURE
+        );
     }
     bench.uninstall();
     assert_eq!(
@@ -141,14 +167,14 @@ fn a_configuration_that_was_changed_is_neither_replaced_nor_removed() {
     let bench = Bench::new();
     bench.install();
     fs::write(bench.conf(), "{}").unwrap();
-    assert!(bench.install()[2].contains("did not"));
+    assert!(bench.install()[3].contains("did not"));
     assert!(bench.uninstall()[0].contains("did not"));
     assert_eq!(fs::read_to_string(bench.conf()).unwrap(), "{}");
     fs::remove_file(bench.conf()).unwrap();
     let target = bench.dir.path().join("elsewhere");
     fs::write(&target, "precious").unwrap();
     std::os::unix::fs::symlink(&target, bench.conf()).unwrap();
-    assert!(bench.install()[2].contains("symbolic link"));
+    assert!(bench.install()[3].contains("symbolic link"));
     assert_eq!(fs::read_to_string(&target).unwrap(), "precious");
 }
 
@@ -162,7 +188,7 @@ fn a_running_binary_is_replaced() {
     bench.install();
     assert_eq!(
         fs::read_to_string(bench.bin("weft-net")).unwrap(),
-        "program"
+        LOOPBACK_SIGNATURE
     );
 }
 
