@@ -114,9 +114,18 @@ fn install(arguments: &CniInstall, socket: &Path) -> anyhow::Result<Vec<String>>
     }
 
     let socket = std::path::absolute(socket).context("invalid socket path")?;
-    let mut bin_dirs = [bin_dir].into_iter().chain(&debian);
-    let has_bandwidth = bin_dirs.any(|directory| directory.join("bandwidth").is_file());
-    let conflist = Conflist::new(&socket, has_bandwidth);
+    // The runtime may read either directory, and starts no pod if a chained plugin is not there.
+    let (with, without): (Vec<_>, Vec<_>) = [bin_dir]
+        .into_iter()
+        .chain(&debian)
+        .partition(|directory| directory.join("bandwidth").is_file());
+    if let ([_], [directory]) = (&with[..], &without[..]) {
+        lines.push(format!(
+            "did not chain the bandwidth plugin: {} lacks it",
+            directory.display()
+        ));
+    }
+    let conflist = Conflist::new(&socket, without.is_empty());
     lines.push(install_conflist(&conflist, &conf_dir.join(FILE))?);
 
     lines.push(match write_marker(&socket) {

@@ -142,6 +142,10 @@ fn the_plugin_is_also_where_the_runtimes_of_debian_look_for_it() {
     let debian = root.join("usr/lib/cni");
     fs::create_dir_all(&debian).unwrap();
     fs::write(debian.join("bandwidth"), "").unwrap();
+    assert!(bench.install().concat().contains("opt/cni/bin lacks it"));
+    let list = fs::read_to_string(bench.conf()).unwrap();
+    assert!(!list.contains("bandwidth"), "{list}");
+    fs::write(bench.bin("bandwidth"), "").unwrap();
     bench.install();
     assert!(
         fs::read_to_string(bench.conf())
