@@ -56,6 +56,8 @@ spec:
       terminationGracePeriodSeconds: 5
       securityContext:
         seccompProfile: {type: RuntimeDefault}
+        # SELinux lets no ordinary container write to host directories.
+        seLinuxOptions: {type: spc_t, level: s0}
       initContainers:
         # Removes the CNI plugin and its configuration.
         - name: plugin
@@ -63,11 +65,11 @@ spec:
           imagePullPolicy: IfNotPresent
           command: [/usr/local/bin/weft, cni, uninstall]
           args: [--bin-dir=/host/opt/cni/bin, --conf-dir=/host/etc/cni/net.d]
-          securityContext: &unprivileged
+          securityContext:
             privileged: false
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
+            capabilities: {drop: [ALL], add: [DAC_OVERRIDE]}
           volumeMounts:
             - {name: cni-bin, mountPath: /host/opt/cni/bin}
             - {name: usr-lib, mountPath: /host/usr/lib}
@@ -94,7 +96,11 @@ spec:
           env:
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
-          securityContext: *unprivileged
+          securityContext: &unprivileged
+            privileged: false
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: var-lib, mountPath: /host/var/lib}
             - {name: run, mountPath: /host/run}

@@ -115,6 +115,8 @@ spec:
       terminationGracePeriodSeconds: 20
       securityContext:
         seccompProfile: {type: RuntimeDefault}
+        # SELinux lets no ordinary container write to host directories.
+        seLinuxOptions: {type: spc_t, level: s0}
       containers:
         - name: weft
           image: weft.invalid/weft:latest
@@ -181,7 +183,8 @@ spec:
             privileged: false
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
+            # To read a CNI directory that belongs to another user, as with Kubespray.
+            capabilities: {drop: [ALL], add: [DAC_OVERRIDE]}
           resources:
             requests: {cpu: 20m, memory: 32Mi}
             limits: {memory: 192Mi}
@@ -206,7 +209,8 @@ spec:
             privileged: false
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
+            # To write to CNI directories that belong to another user.
+            capabilities: {drop: [ALL], add: [DAC_OVERRIDE]}
           resources:
             requests: {cpu: 1m, memory: 8Mi}
             limits: {memory: 64Mi}

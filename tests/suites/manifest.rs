@@ -116,10 +116,16 @@ fn no_container_has_more_privileges_than_its_work_takes() -> Result<()> {
             pod["securityContext"]["seccompProfile"]["type"] == "RuntimeDefault",
             "{file}"
         );
+        ensure!(
+            pod["securityContext"]["seLinuxOptions"]["type"] == "spc_t",
+            "{file}"
+        );
         for container in &containers {
             let (name, context) = (&container["name"], &container["securityContext"]);
             let added: &[&str] = if name == "weft" || name == "reset" {
                 &["NET_ADMIN", "NET_RAW"]
+            } else if name == "plugin" || name == "kube" {
+                &["DAC_OVERRIDE"]
             } else {
                 &[]
             };
