@@ -25,6 +25,7 @@
 #   PROXY=iptables|nftables                  the mode of kube-proxy
 #   API=1.31                                 the API server behaves like this older version
 #   DUAL_STACK=1                             pods, services and nodes have IPv6 as well
+#   CNI_OWNER=997                            the CNI directories belong to this user alone
 #
 #   outside ── switch ─┬─ node1: kubelet, kube-proxy, containerd, and the control plane
 #                      ├─ node2: kubelet, kube-proxy, containerd
@@ -55,7 +56,7 @@ fail() {
 settings() {
   local SERVICES=10.96.0 SERVICE_BITS=12 PODS='' CNI_BIN=/opt/cni/bin CNI_CONF=/etc/cni/net.d \
     RUNTIME=/run/containerd/containerd.sock
-  local PROXY=${PROXY:-iptables} API=${API:-} DUAL_STACK=${DUAL_STACK:-}
+  local PROXY=${PROXY:-iptables} API=${API:-} DUAL_STACK=${DUAL_STACK:-} CNI_OWNER=${CNI_OWNER:-}
   case ${LIKE:-kubeadm} in
     kubeadm) ;;
     flannel) PODS=10.244.0.0/16 ;;
@@ -72,7 +73,7 @@ settings() {
     *) fail "LIKE is kubeadm, flannel, k3s, rke2 or microk8s" ;;
   esac
   local name
-  for name in SERVICES SERVICE_BITS PODS CNI_BIN CNI_CONF RUNTIME PROXY API DUAL_STACK; do
+  for name in SERVICES SERVICE_BITS PODS CNI_{BIN,CONF,OWNER} RUNTIME PROXY API DUAL_STACK; do
     echo "$name=${!name}"
   done
 }
@@ -193,6 +194,12 @@ authorization: {mode: Webhook}
 YAML
 }
 
+# A new node has no plugin directory but Debian's, and no `loopback` there.
+first_boot() {
+  rm -rf "$CNI_BIN" /usr/lib/cni/{loopback,weft-*}
+  [ -z "$CNI_OWNER" ] || install -d -o "$CNI_OWNER" -m 700 "$CNI_BIN" "$CNI_CONF" /usr/lib/cni
+}
+
 # A node's PID 1. Gives it its own /run, /proc and /sys, and keeps its writes off this machine.
 hold() { # NODE
   local pid own="$S/nodes/$1" dir setting
@@ -223,8 +230,9 @@ hold() { # NODE
     mkdir -p "$own/bound$dir" "$dir"
     mount --bind "$own/bound$dir" "$dir"
   done
-  mkdir -p "$CNI_BIN" /etc/kubernetes/manifests
-  cp -u /usr/lib/cni/{bandwidth,bridge,host-local,loopback,portmap} "$CNI_BIN"
+  mkdir -p /etc/kubernetes/manifests
+  [ -e "$own/booted" ] || first_boot
+  touch "$own/booted"
   if [ "$1" = node3 ]; then # as on Talos and Flatcar, /usr is read-only and has no lib/cni
     mkdir -p /run/hidden/lib
     mknod /run/hidden/lib/cni c 0 0

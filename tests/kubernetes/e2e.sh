@@ -46,6 +46,11 @@ nodes() { kubectl get nodes -o 'jsonpath={.items[*].metadata.name}'; }
 apply() { sed "s/\$SERVICES/$SERVICES/" "$@" | kubectl apply -f -; } # [FILE]
 ready() { kubectl wait --for=condition=Ready --timeout="${TIMEOUT}s" "$@"; }
 
+add_plugins() { # NODE NAME...: installs these reference plugins, as another network would
+  tar -C /usr/lib/cni -c "${@:2}" | on "$1" sh -c "mkdir -p $CNI_BIN && tar -C $CNI_BIN -x" &&
+    on "$1" env -C "$CNI_BIN" cp "${@:2}" /usr/lib/cni
+}
+
 has_no_old_pod() {
   jq -ne 'input | all(.items[]; .metadata.deletionTimestamp == null)' \
     <<<"$(routers -o json)" >/dev/null
@@ -182,7 +187,8 @@ up() { # NODE...: the cluster of this mode, without a network
   case $mode in
     dual) settings=(DUAL_STACK=1) ;;
     k3s | flannel) settings=("LIKE=$mode") ;;
-    rke2) settings=(LIKE=rke2 "PROXY=${PROXY:-nftables}") ;;
+    rke2) settings=(LIKE=rke2 "PROXY=${PROXY:-nftables}" CNI_OWNER=997) ;;
+    weave) settings=(CNI_OWNER=997) ;;
     helm | ipvs) settings=(LIKE=k3s) ;;
     microk8s) settings=(LIKE=microk8s API=1.31) ;;
   esac

@@ -21,11 +21,14 @@ YAML
 }
 
 old_network() { # flannel|weave, with three pods, their service and a client
-  local daemonset=(kube-flannel kube-flannel-ds "sleep infinity")
+  local node daemonset=(kube-flannel kube-flannel-ds "sleep infinity")
   # Weave's stand-in listens on the ports of its router.
   [ "$1" = flannel ] || daemonset=(kube-system weave-net "nc -kl 6782 & nc -kl 6783 & nc -ukl 6783")
-  on node1 "$here/old-network.sh" "$1" && on node2 "$here/old-network.sh" "$1" &&
-    old_daemonset "${daemonset[@]}" | apply && ready node --all &&
+  for node in node1 node2; do
+    add_plugins $node bandwidth bridge host-local loopback portmap &&
+      on $node "$here/old-network.sh" "$1" || return 1
+  done
+  old_daemonset "${daemonset[@]}" | apply && ready node --all &&
     kubectl -n "${daemonset[0]}" rollout status --timeout="${TIMEOUT}s" \
       "daemonset/${daemonset[1]}" &&
     apply <<'YAML'
@@ -180,6 +183,7 @@ move() { # NETWORK PAGE HEADING
       .metadata.name'); do
     grep -q "$name" <<<"$attached" || { echo "$name has not moved"; return 1; }
   done
+  on node1 cmp - "$CNI_BIN/loopback" </usr/lib/cni/loopback || return 1
   read -r all failures < <(requests | awk '$1 { failed++ } END { print NR, failed + 0 }')
   echo "= ${#lines[@]} commands; $failures of $all requests failed"
   [ "$(on node1 ls "$CNI_CONF")" = 10-weft.conflist ] && [ $((failures * 100)) -lt "$all" ]

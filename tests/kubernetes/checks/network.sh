@@ -174,7 +174,7 @@ nothing_left() {
   for node in $(nodes); do
     on "$node" sh -c "ip -brief link; nft list tables; ls /var/lib /run $CNI_CONF $CNI_BIN;
       [ ! -e /usr/lib/cni ] || ls /usr/lib/cni" >"$K/now/left" &&
-      ! grep weft "$K/now/left" || return 1
+      ! grep -e weft -e loopback "$K/now/left" || return 1
   done
 }
 

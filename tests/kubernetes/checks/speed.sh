@@ -24,6 +24,7 @@ pods() { # COUNT: as many pods on node2
 # plugin.
 started() {
   local file=$CNI_CONF/00-bridge.conflist way begin took ours=() theirs=() our their
+  add_plugins node2 bridge host-local portmap || return 1
   for way in {weft,bridge}{1..9}; do echo "${way: -1} ${way%?}"; done | sort >"$K/now/turns"
   while read -r _ way <&3; do
     if [ "$way" = weft ]; then on node2 rm -f $file; else bridge | on node2 tee $file >/dev/null; fi
