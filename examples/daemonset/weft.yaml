@@ -215,7 +215,7 @@ spec:
             requests: {cpu: 1m, memory: 8Mi}
             limits: {memory: 64Mi}
           volumeMounts:
-            - {name: pod, mountPath: /run/pod, readOnly: true}
+            - {name: pod, mountPath: /run/pod}
             - {name: cni-bin, mountPath: /host/opt/cni/bin}
             # Debian's container runtimes look for plugins in /usr/lib/cni. It is used only if it
             # exists.

@@ -260,7 +260,7 @@ async fn run_controllers(args: Args) -> Result<()> {
         api.client(),
         node.clone(),
         router.clone(),
-        pod,
+        pod.clone(),
         is_ours.subscribe(),
         keeps_reservations.subscribe(),
         pods,
@@ -282,6 +282,7 @@ async fn run_controllers(args: Args) -> Result<()> {
         cluster,
         range,
         other_network,
+        pod,
         is_ours,
         keeps_reservations,
         error_log: ErrorLog::default(),
@@ -362,6 +363,7 @@ struct NodeReconciler {
     cluster: ClusterController,
     range: RangeController,
     other_network: OtherNetwork,
+    pod: Option<PodDirectory>,
     /// Whether the router is known to be in the cluster of the nodes.
     is_ours: watch::Sender<bool>,
     /// Whether there are static IPs, and this is the node that expires them.
@@ -429,6 +431,7 @@ impl NodeReconciler {
         if affiliation == Affiliation::Other && step.is_none() {
             problems.extend(self.cluster.problem(&status));
         }
+        problems.extend(self.pod.as_ref().and_then(PodDirectory::install_problem));
         problems.extend(self.other_network.problems(&status));
         self.router.report(Source::Nodes, problems).await;
 

@@ -213,6 +213,11 @@ pub fn pending_directory(socket: &Path) -> PathBuf {
     socket.with_file_name("pending-del")
 }
 
+/// Returns the file in which `weft cni install --when` leaves its error for `weft-kube`.
+pub fn install_error_file(when: &Path) -> PathBuf {
+    when.with_extension("error")
+}
+
 /// Begins the errors of Weft's `loopback` plugin. The installer recognises the binary of any
 /// release by this text, so it must never change.
 pub const LOOPBACK_SIGNATURE: &str = "the loopback plugin that Weft has installed";

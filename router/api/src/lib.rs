@@ -66,7 +66,7 @@ pub use answer::{Answer, Response};
 pub use client::{CALL_PATH, Client, attach_socket};
 pub use cni::{
     CniAdd, CniAttached, CniLease, CniName, CniRoute, LOOPBACK_SIGNATURE, PendingOperation,
-    PodName, pending_directory,
+    PodName, install_error_file, pending_directory,
 };
 pub use docker::{DockerContainer, DockerHeartbeat, IgnoredOption, StoppedContainer};
 pub use entries::{EntryState, ListedEntry};

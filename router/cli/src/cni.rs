@@ -24,7 +24,8 @@ use std::{
 
 use anyhow::Context as _;
 use weft_api::{
-    LOOPBACK_SIGNATURE, PendingOperation, Response, pending_directory, sibling_program,
+    LOOPBACK_SIGNATURE, PendingOperation, Response, install_error_file, pending_directory,
+    sibling_program,
 };
 
 use super::{
@@ -80,8 +81,12 @@ fn stay(context: &mut Context<'_>, arguments: &CniInstall) -> Result<ExitCode, C
     loop {
         let is_due = arguments.when.as_deref().is_none_or(Path::exists);
         if is_due && !was_due {
-            let lines = install(arguments, &context.socket)?;
-            context.show(Response::Done(lines))?;
+            let installed = install(arguments, &context.socket);
+            if let Some(when) = &arguments.when {
+                record_error(installed.as_ref().err(), &install_error_file(when));
+            }
+            // An exit makes the pod unready, which stops a rollout. The kubelet then tries again.
+            context.show(Response::Done(installed?))?;
         }
         was_due = is_due;
         if let Ok(result) = ended.recv_timeout(WHEN_INTERVAL) {
@@ -89,6 +94,14 @@ fn stay(context: &mut Context<'_>, arguments: &CniInstall) -> Result<ExitCode, C
             return Ok(ExitCode::Done);
         }
     }
+}
+
+/// Saves or clears the error for `weft status`. If that fails, it is still in the container's log.
+fn record_error(error: Option<&anyhow::Error>, path: &Path) {
+    let _ = match error {
+        Some(error) => install_text(&format!("{error:#}"), path),
+        None => fs::remove_file(path),
+    };
 }
 
 fn install(arguments: &CniInstall, socket: &Path) -> anyhow::Result<Vec<String>> {

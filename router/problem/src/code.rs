@@ -252,6 +252,8 @@ codes! {
     StaticAddressUnprotected = "static-address-unprotected" [],
     /// A container's names and labels are too large to gossip, so other hosts do not know them.
     LabelsTooLarge = "labels-too-large" [],
+    /// The DaemonSet cannot install the CNI plugin or its configuration, so new pods may not start.
+    CniInstallFailed = "cni-install-failed" [],
     /// The CNI configuration of another network sorts before Weft's, so new pods of the node use
     /// that network.
     CniConfigShadowed = "cni-config-shadowed" [],

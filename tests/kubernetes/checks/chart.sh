@@ -110,6 +110,8 @@ chart_checks() {
   holds "an upgrade and its rollback reach every router, and pause traffic for at most 0.5 s" \
     helm_upgrade
   holds "a bad upgrade stops at the first node, and costs nothing" helm_bad_upgrade
+  holds "a failed installation of the plugin is a problem until its cause is gone" \
+    failed_installation
   holds "with a class that never preempts, a rollout spares the pods of a full node" full_node
   holds "the chart leaves nothing behind" helm_uninstall
 }

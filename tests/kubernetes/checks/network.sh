@@ -169,6 +169,14 @@ own_test() {
   sed -n 's/^Connectivity test passed:/=/p' <<<"$report"
 }
 
+failed_installation() { # no file can replace a directory
+  local plugin=$CNI_BIN/weft-net reported=0
+  on node2 sh -c "rm $plugin && mkdir $plugin" && ours delete "$(router node2)" &&
+    soon says "weft-net: Is a directory" problem node2 cni-install-failed || reported=1
+  on node2 rmdir "$plugin" && soon lacks_problem node2 cni-install-failed && rolled_out &&
+    on node2 test -f "$plugin" && return $reported
+}
+
 nothing_left() {
   local node
   for node in $(nodes); do

@@ -8,13 +8,15 @@
 //! serving      this pod's router has been able to attach pods, so `plugin` installs the CNI plugin
 //! ```
 //!
-//! `kube` and `plugin` are containers of the pod, beside the one that runs the router.
+//! `kube` and `plugin` are containers of the pod, beside the one that runs the router. If
+//! `plugin` fails, it leaves the reason in `serving.error`.
 
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
+use weft_api::{Code, Problem, install_error_file};
 
 const SYNCED: &str = "synced";
 const SERVING: &str = "serving";
@@ -44,6 +46,18 @@ impl PodDirectory {
         self.mark(SERVING)
     }
 
+    /// Reports the error of the container `plugin`, if its last attempt has failed.
+    pub(crate) fn install_problem(&self) -> Option<Problem> {
+        let error = fs::read_to_string(install_error_file(&self.0.join(SERVING))).ok()?;
+        Some(Problem::error(
+            Code::CniInstallFailed,
+            "plugin",
+            format!("the CNI plugin's installation has failed, so pods may not start: {error}"),
+            "make that path writable on the node, or correct the DaemonSet's CNI directories; the \
+             container `plugin` tries again within five minutes",
+        ))
+    }
+
     /// Gives the other containers the router on `socket`.
     pub(crate) fn link_router(&self, socket: &Path) -> Result<()> {
         let target = std::path::absolute(socket)?;
@@ -71,5 +85,26 @@ impl PodDirectory {
 
     fn failure(&self) -> String {
         format!("cannot write to {}", self.0.display())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn assert_problem(found: Option<Problem>, code: Code) -> Problem {
+        found.filter(|problem| problem.code == code).unwrap()
+    }
+
+    #[test]
+    fn the_error_of_the_installer_is_a_problem() {
+        let name = format!("weft-kube-pod-{}", std::process::id());
+        let pod = PodDirectory(std::env::temp_dir().join(name));
+        fs::create_dir(&pod.0).unwrap();
+        assert_eq!(pod.install_problem(), None);
+        fs::write(pod.0.join("serving.error"), "no space").unwrap();
+        let problem = assert_problem(pod.install_problem(), Code::CniInstallFailed);
+        assert!(problem.is_error() && problem.message.ends_with("no space"));
+        fs::remove_dir_all(&pod.0).unwrap();
     }
 }
