@@ -383,7 +383,7 @@ impl NodeReconciler {
                     Ok(_) => next = next.min(Instant::now() + DEBOUNCE),
                     Err(error) => self.error_log.log(format!("nodes: watch failed: {error}")),
                 },
-                () = self.other_network.pod_ended() => next = next.min(Instant::now() + DEBOUNCE),
+                () = self.other_network.changed() => next = next.min(Instant::now() + DEBOUNCE),
                 () = sleep_until(next) => {
                     let reconciled = match &watched.all {
                         Some(nodes) => self.reconcile(nodes).await,

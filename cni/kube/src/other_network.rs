@@ -36,13 +36,20 @@ pub fn check_configuration(file: &str, text: &str) -> Option<Problem> {
 
 /// Tracks since when pods have had an address that the router has not given them.
 #[derive(Debug, Default)]
-pub struct ForeignPods(BTreeMap<String, Instant>);
+pub struct ForeignPods {
+    since: BTreeMap<String, Instant>,
+    /// The pods that have been attached with these addresses. One that ends while the API server is
+    /// down keeps its status, and must not count as foreign.
+    ours: LocalPods,
+}
 
 impl ForeignPods {
-    /// Whether one of the tracked pods has ended since the last check.
-    pub fn has_any_ended(&self, pods: &LocalPods) -> bool {
+    /// Whether a foreign pod has ended, or any pod has got its address, since the last check.
+    pub fn needs_check(&self, pods: &LocalPods) -> bool {
         let has_ended = |name| pods.get(name).is_none_or(|addresses| addresses.is_empty());
-        self.0.keys().any(has_ended)
+        let is_known = |name| self.since.contains_key(name) || self.ours.contains_key(name);
+        let has_started = |name| !has_ended(name) && !is_known(name);
+        self.since.keys().any(has_ended) || pods.keys().any(has_started)
     }
 
     /// Compares the pods with the router's attachments, and reports those on another network.
@@ -63,19 +70,24 @@ impl ForeignPods {
             .map(ipnet::IpNet::addr)
             .collect();
 
-        let before = std::mem::take(&mut self.0);
-        for (name, own) in pods {
+        let before = std::mem::take(self);
+        for (name, own) in pods.iter().filter(|(_, own)| !own.is_empty()) {
             // A pod that has Weft as a second network is attached under its name, with another
             // address.
             let is_attached =
                 names.contains(name) || own.iter().any(|address| addresses.contains(address));
-            if !own.is_empty() && !is_attached {
-                let since = before.get(name).copied().unwrap_or(now);
-                self.0.insert(name.clone(), since);
+            if is_attached || before.ours.get(name) == Some(own) {
+                self.ours.insert(name.clone(), own.clone());
+            } else {
+                let since = before.since.get(name).copied().unwrap_or(now);
+                self.since.insert(name.clone(), since);
             }
         }
 
-        let mut foreign = self.0.iter().filter(|(_, since)| **since + GRACE <= now);
+        let mut foreign = self
+            .since
+            .iter()
+            .filter(|(_, since)| **since + GRACE <= now);
         let (first, _) = foreign.next()?;
         let subject = match foreign.count() {
             0 => format!("the pod {first} is"),
@@ -153,5 +165,14 @@ mod tests {
         );
         pods.remove("a/old");
         assert_eq!(foreign.check(&pods, &attached, start + GRACE), None);
+
+        // The pod ends while the API server is down.
+        assert_eq!(foreign.check(&pods, &[], start + GRACE), None);
+        assert_eq!(foreign.check(&pods, &[], start + 2 * GRACE), None);
+
+        // A pod of the same name starts on another network.
+        pods.insert("a/moved".to_owned(), [[10, 244, 0, 3].into()].into());
+        foreign.check(&pods, &[], start + 2 * GRACE);
+        assert!(foreign.check(&pods, &[], start + 3 * GRACE).is_some());
     }
 }

@@ -27,10 +27,10 @@ impl OtherNetwork {
         }
     }
 
-    /// Waits until a pod on another network ends, which makes the reported problem stale.
-    pub(crate) async fn pod_ended(&mut self) {
+    /// Waits until the pods have changed in a way that [`Self::problems`] must see.
+    pub(crate) async fn changed(&mut self) {
         while self.pods.changed().await.is_ok() {
-            if self.foreign.has_any_ended(&self.pods.borrow()) {
+            if self.foreign.needs_check(&self.pods.borrow()) {
                 return;
             }
         }
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_end_of_a_foreign_pod_wakes_the_reconciler() {
+    fn only_a_new_address_or_the_end_of_a_foreign_pod_wakes_the_reconciler() {
         let address = IpAddr::from([10, 244, 0, 2]);
         let pods = watch::Sender::new(LocalPods::from([("a/old".into(), [address].into())]));
         let mut network = OtherNetwork::new(PathBuf::new(), pods.subscribe());
@@ -83,10 +83,14 @@ mod tests {
         network.foreign.check(&pods.borrow(), &[], now);
 
         pods.send_modify(|pods| drop(pods.insert("a/new".into(), [].into())));
-        assert!(network.pod_ended().now_or_never().is_none());
+        assert!(network.changed().now_or_never().is_none());
+
+        pods.send_modify(|pods| drop(pods.insert("a/new".into(), [address].into())));
+        assert!(network.changed().now_or_never().is_some());
+        network.foreign.check(&pods.borrow(), &[], now);
 
         pods.send_modify(|pods| drop(pods.remove("a/old")));
-        assert!(network.pod_ended().now_or_never().is_some());
-        assert!(network.pod_ended().now_or_never().is_none());
+        assert!(network.changed().now_or_never().is_some());
+        assert!(network.changed().now_or_never().is_none());
     }
 }
