@@ -321,14 +321,14 @@ spec:
     - name: pairs
       expression: "[[dyn(object), dyn(oldObject)], [dyn(oldObject), dyn(object)]]"
   validations:
-    - message: weft-kube may change only services without a class or of the class weft.dev/lan, and only if there is a pool
+    - message: weft-kube may change only services without a class or of the class weft.dev/lan, and only if the ConfigMap weft has WEFT_SERVICE_POOL
       expression: variables.pool.size() > 0 && object.spec.?loadBalancerClass.orValue('weft.dev/lan') == 'weft.dev/lan'
     - message: weft-kube may change only the status of a service
       expression: |-
         variables.pairs.all(pair,
           pair[0].metadata.all(key, key == 'managedFields' || pair[0].metadata[?key] == pair[1].metadata[?key]))
     # For a FIRST-LAST range, both bounds and the address are converted to integers and compared.
-    - message: weft-kube may change only the load balancer IPs, to addresses in WEFT_SERVICE_POOL
+    - message: weft-kube may change only the load balancer IPs, to addresses in WEFT_SERVICE_POOL of the ConfigMap weft
       expression: |-
         object.status.?loadBalancer.?ingress.orValue([]).all(one, has(one.ip) && !has(one.hostname) &&
           variables.pool.exists(part,

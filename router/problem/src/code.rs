@@ -262,6 +262,8 @@ codes! {
     PodOnOtherNetwork = "pod-on-other-network" [],
     /// The pod range overlaps the service CIDR of Kubernetes, so pods cannot reach those services.
     ServiceCidrOverlap = "service-cidr-overlap" [],
+    /// The API server rejects the address of a `LoadBalancer` service, which stays pending.
+    ServiceAddressRejected = "service-address-rejected" [],
     /// kube-proxy's `clusterCIDR` does not cover the pod range, so services do not see the
     /// addresses of their clients.
     OutsideClusterCidr = "outside-cluster-cidr" [],

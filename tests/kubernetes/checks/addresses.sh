@@ -55,6 +55,14 @@ balancers() {
   token_is_limited && kubectl delete service -l check=balancer && soon is_free $LAN.50
 }
 
+misplaced_pool() { # the admission policy does not see the DaemonSet's variables
+  ours set env daemonset/weft WEFT_SERVICE_POOL=$LAN.50 && rolled_out && balancer any far &&
+    soon says "the ConfigMap weft" problem node1 service-address-rejected &&
+    ours patch configmap weft -p "data: {WEFT_SERVICE_POOL: $LAN.50}" &&
+    soon answers $LAN.50/hostname far && soon lacks_problem node1 service-address-rejected &&
+    kubectl delete service any && ours set env daemonset/weft WEFT_SERVICE_POOL- && rolled_out
+}
+
 token_is_limited() { # (kubectl reads a service first, so it needs a group.)
   local write=(kubectl "--as=system:serviceaccount:$namespace:weft" --as-group=system:masters
     patch service --subresource=status --dry-run=server)

@@ -112,6 +112,7 @@ chart_checks() {
   holds "a bad upgrade stops at the first node, and costs nothing" helm_bad_upgrade
   holds "a failed installation of the plugin is a problem until its cause is gone" \
     failed_installation
+  holds "a pool that is not in the ConfigMap is a problem until it is there" misplaced_pool
   holds "with a class that never preempts, a rollout spares the pods of a full node" full_node
   holds "the chart leaves nothing behind" helm_uninstall
 }

@@ -13,7 +13,7 @@ use kube::api::{ApiResource, Object, Patch, PatchParams};
 use kube::{Api, Client, ResourceExt as _};
 use serde_json::json;
 use tokio::time::{Instant, sleep_until};
-use weft_api::{Request, ServiceAddress};
+use weft_api::{Code, Problem, Request, ServiceAddress};
 use weft_kube::services::{ANNOTATION, Assigner, Assignment, Family, Service};
 
 use super::api_server::with_timeout;
@@ -77,6 +77,7 @@ pub(crate) async fn serve(
     let mut push_at = Instant::now();
     let mut write_at = Instant::now();
     let mut report_at = Instant::now();
+    let mut rejected = None;
     loop {
         let changed = tokio::select! {
             changed = caches.services.changed(), if !is_off => changed,
@@ -89,7 +90,9 @@ pub(crate) async fn serve(
                 // During a rollout, the node's two Weft pods may have different pools. Only the one
                 // that runs the router writes.
                 write_at = if router.exists() {
-                    next_time(caches.write(&assigner, &client).await, &mut error_log)
+                    let written = caches.write(&assigner, &client).await;
+                    rejected = written.as_ref().err().and_then(rejection);
+                    next_time(written, &mut error_log)
                 } else {
                     Instant::now() + RETRY
                 };
@@ -98,7 +101,7 @@ pub(crate) async fn serve(
             () = sleep_until(report_at), if !is_off => {
                 let effect = "this node keeps its last known VIPs";
                 let stale = caches.services.problem(effect).or(caches.slices.problem(effect));
-                router.report(Source::Services, stale).await;
+                router.report(Source::Services, stale.into_iter().chain(rejected.clone())).await;
                 report_at = Instant::now() + REPORT_INTERVAL;
                 continue;
             }
@@ -124,6 +127,22 @@ fn next_time(result: Result<()>, error_log: &mut ErrorLog) -> Instant {
     };
     error_log.log(format!("services: {error:#}"));
     Instant::now() + RETRY
+}
+
+/// Reports a write that RBAC or an admission policy has denied. Other errors pass by themselves.
+fn rejection(error: &anyhow::Error) -> Option<Problem> {
+    let Some(kube::Error::Api(status)) = error.downcast_ref() else {
+        return None;
+    };
+    [403, 422].contains(&status.code).then(|| {
+        Problem::error(
+            Code::ServiceAddressRejected,
+            "services",
+            format!("a service gets no address: {}", status.message),
+            "set WEFT_SERVICE_POOL in the ConfigMap `weft`, not only in the DaemonSet; if it is \
+             there, apply Weft's manifest again",
+        )
+    })
 }
 
 impl Caches {
@@ -307,4 +326,23 @@ fn served_here(slice: &EndpointSlice, node: &str) -> Option<String> {
     let namespace = slice.namespace()?;
     let service = slice.labels().get("kubernetes.io/service-name")?;
     Some(format!("{namespace}/{service}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn assert_problem(found: Option<Problem>, code: Code) {
+        assert_eq!(found.map(|problem| problem.code), Some(code));
+    }
+
+    #[test]
+    fn a_denied_write_is_a_problem_and_a_throttled_one_is_not() {
+        let error = |code: u16| {
+            let status = serde_json::from_value(json!({"code": code})).unwrap();
+            anyhow::Error::from(kube::Error::Api(status)).context("default/web")
+        };
+        assert_problem(rejection(&error(422)), Code::ServiceAddressRejected);
+        assert_eq!(rejection(&error(429)), None);
+    }
 }
