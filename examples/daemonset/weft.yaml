@@ -268,8 +268,9 @@ spec:
     resourceRules:
       - {apiGroups: [""], apiVersions: [v1], operations: [UPDATE], resources: [nodes, nodes/status]}
   matchConditions:
+    # In any namespace, because kustomize cannot change one inside an expression.
     - name: weft-kube
-      expression: request.userInfo.username == 'system:serviceaccount:kube-system:weft'
+      expression: request.userInfo.username.matches('^system:serviceaccount:[^:]+:weft$')
   variables:
     # Each comparison is made in both directions, to find what was added and what was removed.
     - name: pairs
@@ -314,7 +315,7 @@ spec:
       - {apiGroups: [""], apiVersions: [v1], operations: [UPDATE], resources: [services/status]}
   matchConditions:
     - name: weft-kube
-      expression: request.userInfo.username == 'system:serviceaccount:kube-system:weft'
+      expression: request.userInfo.username.matches('^system:serviceaccount:[^:]+:weft$')
   variables:
     - name: pool
       expression: params.?data.?WEFT_SERVICE_POOL.orValue('').split(',').map(part, part.trim()).filter(part, part != '')

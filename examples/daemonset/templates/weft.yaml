@@ -11,7 +11,6 @@
     {{- $text = last (splitList "\n---\n" ($.Files.Get "uninstall.yaml")) -}}
   {{- end -}}
   {{- $text = replace "namespace: kube-system" (printf "namespace: %q" $.Release.Namespace) $text -}}
-  {{- $text = replace "serviceaccount:kube-system:" (printf "serviceaccount:%s:" $.Release.Namespace) $text -}}
   {{- $object := fromYaml $text -}}
   {{- if eq $object.kind "ConfigMap" -}}
     {{- $_ := set $object "data" (pick $settings "WEFT_SERVICE_POOL") -}}

@@ -18,6 +18,13 @@ renders_the_manifest() {
     says "'imagePullSecret' not allowed" helm template weft "$chart" --set imagePullSecret=typo
 }
 
+overlay_moves_all() {
+  local overlay=$K/now/overlay
+  mkdir -p "$overlay" && cp -rT "$chart" "$overlay/base" &&
+    echo "{namespace: $namespace, resources: [base]}" >"$overlay/kustomization.yaml" &&
+    kubectl kustomize "$overlay" >"$overlay/rendered" && ! grep kube-system "$overlay/rendered"
+}
+
 helm_install() { # the tag does not exist, so only the digest can find the image
   local digest preferred=preferredDuringSchedulingIgnoredDuringExecution
   digest=$(on node1 ctr -n k8s.io images list | awk '$1 == "weft.invalid/weft:latest" { print $3 }')
@@ -104,6 +111,7 @@ chart_checks() {
   local namespace=network
   holds "helm lint finds nothing, and the chart and the kustomize base render the manifest" \
     renders_the_manifest
+  holds "a kustomize overlay leaves nothing in kube-system" overlay_moves_all
   holds "helm installs an image by its digest into a new namespace, with other values" \
     helm_install || return
   holds "the token of weft-kube is limited there, too" soon is_limited

@@ -1,0 +1,3 @@
+# An overlay's namespace also applies to the ConfigMap that the admission policy reads.
+namespace:
+  - {kind: ValidatingAdmissionPolicyBinding, path: spec/paramRef/namespace}
