@@ -37,6 +37,12 @@ tolerations:
 podAnnotations: {}
 podLabels: {}
 
+# For the Prometheus Operator, with the labels by which your Prometheus selects monitors. It needs
+# the setting WEFT_METRICS: 0.0.0.0:6782.
+podMonitor:
+  enabled: false
+  labels: {}
+
 # With this class, a rollout preempts a pod on a full node. docs/upgrading.md has an alternative.
 priorityClassName: system-node-critical
 

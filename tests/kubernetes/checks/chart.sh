@@ -25,6 +25,12 @@ overlay_moves_all() {
     kubectl kustomize "$overlay" >"$overlay/rendered" && ! grep kube-system "$overlay/rendered"
 }
 
+renders_a_monitor() {
+  local render=(helm template weft "$chart" --set podMonitor.enabled=true)
+  says "set settings.WEFT_METRICS" "${render[@]}" &&
+    says '"$1:6792"' "${render[@]}" --set settings.WEFT_METRICS=0.0.0.0:6792
+}
+
 helm_install() { # the tag does not exist, so only the digest can find the image
   local digest preferred=preferredDuringSchedulingIgnoredDuringExecution
   digest=$(on node1 ctr -n k8s.io images list | awk '$1 == "weft.invalid/weft:latest" { print $3 }')
@@ -112,6 +118,7 @@ chart_checks() {
   holds "helm lint finds nothing, and the chart and the kustomize base render the manifest" \
     renders_the_manifest
   holds "a kustomize overlay leaves nothing in kube-system" overlay_moves_all
+  holds "the PodMonitor has the port of the metrics, which must be reachable" renders_a_monitor
   holds "helm installs an image by its digest into a new namespace, with other values" \
     helm_install || return
   holds "the token of weft-kube is limited there, too" soon is_limited
