@@ -68,6 +68,8 @@ pub(crate) enum Expect {
     Encrypted,
     /// Any result. The action only generates traffic for other attempts.
     Anything,
+    /// Any result. Unless the action succeeds, the next attempt is not evaluated.
+    Precondition,
 }
 
 /// Whether one result matches its expectation.
@@ -90,7 +92,15 @@ impl Check {
         let mut failures = Vec::new();
         let mut inconclusive = None;
         let mut has_passed = false;
-        for (attempt, found) in self.attempts.iter().zip(found) {
+        let mut results = self.attempts.iter().zip(found);
+        while let Some((attempt, found)) = results.next() {
+            if attempt.expect == Expect::Precondition {
+                if let ActionResult::Failed { why, .. } = found {
+                    inconclusive = Some(format!("{}: {why}", attempt.tried));
+                    results.next();
+                }
+                continue;
+            }
             match evaluate(&attempt.expect, found) {
                 // An attempt that only generates traffic proves nothing.
                 Evaluation::Pass if attempt.expect == Expect::Anything => {}

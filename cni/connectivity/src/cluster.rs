@@ -4,7 +4,10 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use crate::manifest::{PORT, SERVICE_PORT};
-use crate::objects::{Node, Pod, Service};
+use crate::objects::{ContainerPort, Node, Pod, Service};
+
+/// How many host ports of one pod are tried. A media server may have thousands.
+const PORTS_PER_POD: usize = 10;
 
 /// The test pods, services and cluster properties from which the checks are built.
 #[derive(Clone, Debug)]
@@ -18,6 +21,8 @@ pub(crate) struct Cluster {
     pub(crate) services: BTreeMap<String, Service>,
     /// The port of the test servers on the host network.
     pub(crate) host_port: u16,
+    /// The host ports of all pods in the cluster.
+    pub(crate) mappings: Vec<PortMapping>,
     /// The namespace of the test pods.
     pub(crate) namespace: String,
     /// Whether the cluster has a `kube-dns` service.
@@ -28,6 +33,45 @@ pub(crate) struct Cluster {
     pub(crate) outside: Option<SocketAddr>,
     /// `Ok` if pod traffic should be encrypted on the underlay, or else the reason why not.
     pub(crate) encryption: Result<(), &'static str>,
+}
+
+/// A TCP host port of a pod.
+#[derive(Clone, Debug)]
+pub(crate) struct PortMapping {
+    /// The pod's `NAMESPACE/NAME`.
+    pub(crate) pod: String,
+    pub(crate) node: String,
+    pub(crate) on_node: SocketAddr,
+    pub(crate) in_pod: SocketAddr,
+}
+
+impl PortMapping {
+    /// Returns the mappings of a pod that runs on `node`.
+    pub(crate) fn of(pod: &Pod, node: &Node) -> Vec<Self> {
+        if pod.spec.host_network || !pod.is_ready() {
+            return Vec::new();
+        }
+        let addresses = pod.addresses();
+        let mapping = |port: &ContainerPort| {
+            let host = match port.host_ip.parse::<IpAddr>() {
+                Ok(host) if !host.is_unspecified() => host,
+                Ok(any) => node
+                    .address()
+                    .filter(|host| host.is_ipv4() == any.is_ipv4())?,
+                Err(_) => node.address()?,
+            };
+            let own = addresses.iter().find(|own| own.is_ipv4() == host.is_ipv4());
+            Some(Self {
+                pod: format!("{}/{}", pod.metadata.namespace, pod.metadata.name),
+                node: node.metadata.name.clone(),
+                on_node: SocketAddr::new(host, port.host_port?),
+                in_pod: SocketAddr::new(*own?, port.container_port),
+            })
+        };
+        let ports = pod.spec.containers.iter().flat_map(|one| &one.ports);
+        let tcp = ports.filter(|port| port.protocol == "TCP");
+        tcp.filter_map(mapping).take(PORTS_PER_POD).collect()
+    }
 }
 
 /// A running test pod.

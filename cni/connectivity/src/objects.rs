@@ -58,6 +58,8 @@ pub(crate) struct Pod {
 pub(crate) struct PodSpec {
     #[serde(default)]
     pub(crate) node_name: String,
+    #[serde(default)]
+    pub(crate) host_network: bool,
     pub(crate) containers: Vec<Container>,
 }
 
@@ -66,6 +68,18 @@ pub(crate) struct Container {
     pub(crate) name: String,
     #[serde(default)]
     pub(crate) image: String,
+    #[serde(default)]
+    pub(crate) ports: Vec<ContainerPort>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct ContainerPort {
+    pub(crate) protocol: String,
+    pub(crate) container_port: u16,
+    pub(crate) host_port: Option<u16>,
+    #[serde(rename = "hostIP")]
+    pub(crate) host_ip: String,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]

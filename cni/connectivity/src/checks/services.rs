@@ -30,6 +30,10 @@ const HOST_PORT_ADVICE: &str = "\
     The router opens host ports if the conflist in /etc/cni/net.d gives weft-net the \
     'portMappings' capability, as 'weft cni install' does. Run 'weft doctor' on the node.";
 
+const STALE_PORT_ADVICE: &str = "\
+    The pod answers at its own address, so another DNAT rule may take the port. If the node has \
+    had another network, run 'iptables -t nat -F CNI-HOSTPORT-DNAT' there, or reboot it.";
+
 const DNS_ADVICE: &str = "\
     Check that the cluster DNS pods run ('kubectl -n kube-system get pods -l k8s-app=kube-dns'), \
     and read their logs. If services fail too, fix those first.";
@@ -45,6 +49,7 @@ pub(super) fn checks(cluster: &Cluster) -> Vec<Check> {
         from_pods(cluster),
         from_hosts(cluster),
         node_ports(cluster),
+        vec![workload_ports(cluster)],
         names(cluster),
         outside(cluster),
     ]
@@ -331,6 +336,27 @@ fn node_ports(cluster: &Cluster) -> Vec<Check> {
             skip_reason: ONE_NODE,
         },
     ]
+}
+
+/// Tries the host ports that the cluster's own pods use. A former network may have left rules for
+/// just those.
+fn workload_ports(cluster: &Cluster) -> Check {
+    let mut attempts = Vec::new();
+    for host in &cluster.hosts {
+        for mapping in cluster.mappings.iter().filter(|one| one.node == host.node) {
+            let attempt = |to, expect| towards(host, &mapping.pod, Action::Connect { to }, expect);
+            // A pod need not listen on every port that it declares.
+            attempts.push(attempt(mapping.in_pod, Expect::Precondition));
+            attempts.push(attempt(mapping.on_node, Expect::Done));
+        }
+    }
+    Check {
+        name: "host-port-workloads",
+        description: "the TCP hostPorts of all pods answer",
+        advice: STALE_PORT_ADVICE,
+        attempts,
+        skip_reason: "no pod has a TCP hostPort",
+    }
 }
 
 /// Builds one attempt to resolve `name` from each pod in `from`.

@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use super::*;
+use crate::action::{ActionError, ActionResult};
+use crate::cluster::PortMapping;
 use crate::objects::{Metadata, Service, ServicePort, ServiceSpec};
 use crate::report::Failure;
 
@@ -58,6 +60,12 @@ fn cluster(nodes: u8) -> Cluster {
             service("headless", "None"),
         ]),
         host_port: 21_000,
+        mappings: vec![PortMapping {
+            pod: "ingress/a".into(),
+            node: "node001".into(),
+            on_node: "172.31.7.1:80".parse().unwrap(),
+            in_pod: "10.32.1.7:8080".parse().unwrap(),
+        }],
         namespace: "weft-test-x".into(),
         has_dns: true,
         api_server: Some("10.96.0.99:443".parse().unwrap()),
@@ -163,5 +171,22 @@ fn external_checks_are_skipped_if_no_node_reaches_the_target() {
             (Verdict::Passed, verdict),
             "{hosts}"
         );
+    }
+}
+
+#[test]
+fn a_host_port_must_answer_only_if_its_pod_listens() {
+    let checks = quick(&cluster(3));
+    let check = checks.iter().find(|one| one.name == "host-port-workloads");
+    let refused = || ActionResult::Failed {
+        why: ActionError::Refused,
+        after: 0,
+    };
+    for (found, verdict) in [
+        ([ActionResult::Done, ActionResult::Done], Verdict::Passed),
+        ([ActionResult::Done, refused()], Verdict::Failed),
+        ([refused(), refused()], Verdict::Skipped),
+    ] {
+        assert_eq!(check.unwrap().evaluate(&found).verdict, verdict);
     }
 }

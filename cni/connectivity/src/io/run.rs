@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 use serde::de::DeserializeOwned;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Semaphore;
@@ -18,7 +18,7 @@ use super::now;
 use crate::action::{Action, ActionError, ActionResult};
 use crate::check::Check;
 use crate::checks::{self, routers::Router};
-use crate::cluster::{Cluster, TestPod};
+use crate::cluster::{Cluster, PortMapping, TestPod};
 use crate::manifest::Plan;
 use crate::objects::{Event, List, Node, Pod, Service};
 use crate::report::{Failure, Outcome, Report, Verdict};
@@ -338,6 +338,20 @@ impl Test {
         Ok(self.kubectl.get::<List<T>>(&words).await?.items)
     }
 
+    /// Lists the host ports of all pods. It asks node by node, because one list of a large cluster
+    /// would outlast the timeout of `kubectl`.
+    async fn mappings(&self) -> Result<Vec<PortMapping>, Error> {
+        let limit = Semaphore::new(CONCURRENCY);
+        let list = async |node: &Node| -> Result<Vec<PortMapping>, Error> {
+            let _permit = limit.acquire().await;
+            let selector = format!("--field-selector=spec.nodeName={}", node.metadata.name);
+            let pods: List<Pod> = self.kubectl.get(&["pods", "-A", &selector]).await?;
+            let mappings = pods.items.iter().flat_map(|pod| PortMapping::of(pod, node));
+            Ok(mappings.collect())
+        };
+        Ok(try_join_all(self.nodes.iter().map(list)).await?.concat())
+    }
+
     /// Collects the inputs of the checks.
     async fn cluster(&self, pods: &[Pod], routers: &[Router]) -> Result<Cluster, Error> {
         let services: Vec<Service> = self.list(&["services"]).await?;
@@ -359,6 +373,7 @@ impl Test {
                 .map(|one| (one.metadata.name.clone(), one))
                 .collect(),
             host_port: self.plan.host_port,
+            mappings: self.mappings().await?,
             namespace: self.plan.namespace.clone(),
             has_dns: self.has_dns,
             api_server: self.api_server,
