@@ -1,7 +1,7 @@
 #!/bin/bash
 # old-network.sh flannel|weave: stands in for that network on node1 or node2, since neither has a
 # package. It has the same interfaces, addresses, VXLAN port, masquerading and name of the CNI
-# configuration.
+# configuration, and likewise chains `portmap`.
 set -euo pipefail
 here=${HOSTNAME#node}
 there=$((3 - here))
@@ -26,5 +26,5 @@ cat >"/etc/cni/net.d/10-$1.conflist" <<END
 {"cniVersion": "1.0.0", "name": "$1", "plugins": [{
   "type": "bridge", "bridge": "$bridge", "isDefaultGateway": true, "hairpinMode": true, "mtu": 1450,
   "ipam": {"type": "host-local", "subnet": "$subnet", "rangeStart": "$own.2", "gateway": "$own.1"}
-}]}
+}, {"type": "portmap", "capabilities": {"portMappings": true}}]}
 END

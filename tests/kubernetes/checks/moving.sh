@@ -20,7 +20,7 @@ spec:
 YAML
 }
 
-old_network() { # flannel|weave, with three pods, their service and a client
+old_network() { # flannel|weave, with three pods, their service, a client and an ingress
   local node daemonset=(kube-flannel kube-flannel-ds "sleep infinity")
   # Weave's stand-in listens on the ports of its router.
   [ "$1" = flannel ] || daemonset=(kube-system weave-net "nc -kl 6782 & nc -kl 6783 & nc -ukl 6783")
@@ -70,7 +70,28 @@ spec:
             "http://$WEB_SERVICE_HOST/hostname?[1-100000]" >/dev/null 2>>/log/requests']
           volumeMounts: [{name: log, mountPath: /log}]
       volumes: [{name: log, hostPath: {path: /run/client, type: DirectoryOrCreate}}]
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata: {name: ingress, namespace: kube-system}
+spec:
+  selector: {matchLabels: {name: ingress}}
+  template:
+    metadata: {labels: {name: ingress}}
+    spec:
+      terminationGracePeriodSeconds: 1
+      # Nothing listens on the second port.
+      containers: [{name: server, image: "local/tools:1",
+        ports: [{containerPort: 8080, hostPort: 80}, {containerPort: 8443, hostPort: 443}]}]
 YAML
+}
+
+host_ports_answer() {
+  local node name
+  for node in 1 2; do
+    name=$(ours get pods -l name=ingress --field-selector spec.nodeName=node$node -o name) &&
+      [ -n "$name" ] && answers "$LAN.1$node/hostname" "${name#pod/}" || return 1
+  done
 }
 
 web_pods() { # prints the name and the address of each, if all three run
@@ -149,10 +170,23 @@ has_no_test_pod() { ! says weft-test- kubectl get pods --all-namespaces >/dev/nu
 there_and_back() { # LINE...
   local back
   mapfile -t back < <(steps migrate-from-flannel.md "Go back")
-  follow "$@" && mix && soon lacks_problem node1 cni-config-shadowed &&
+  follow "$@" && soon host_ports_answer && mix && soon lacks_problem node1 cni-config-shadowed &&
     ! connectivity_test >"$K/now/early" 2>&1 &&
     grep "on another network" "$K/now/early" && soon has_no_test_pod && follow "${back[@]}" &&
-    soon problem node1 cni-config-shadowed && follow "$@" && mix
+    soon host_ports_answer && soon problem node1 cni-config-shadowed &&
+    follow "$@" && soon host_ports_answer && mix
+}
+
+# These lines switch node2. The reader skips the flush, until the check names the dead host port.
+late_flush() { # LINE...
+  local line flush=()
+  for line; do
+    if [[ $line = *CNI-HOSTPORT* ]]; then flush+=("$line"); else follow "$line" || return 1; fi
+  done
+  ours rollout status --timeout="${TIMEOUT}s" daemonset/ingress &&
+    ! connectivity_test >"$K/now/early" 2>&1 &&
+    grep "kube-system/ingress-.*$LAN.12:80" "$K/now/early" && follow "${flush[@]}" &&
+    soon host_ports_answer
 }
 
 requests() { # [forget]
@@ -164,7 +198,8 @@ requests() { # [forget]
 
 move() { # NETWORK PAGE HEADING
   local at lines attached name all failures
-  old_network "$1" && soon all_talk && ready pod -l name=client || return 1
+  old_network "$1" && soon all_talk && soon host_ports_answer && ready pod -l name=client ||
+    return 1
   requests forget >/dev/null 2>&1
   mapfile -t lines < <(steps "$2" "$3")
   for ((at = 0; at < ${#lines[@]}; at++)); do
@@ -172,11 +207,12 @@ move() { # NETWORK PAGE HEADING
       *"table ip migration"*)
         reports_old_network && { [ -z "$PODS" ] || clear_cluster_cidr; } && follow "${lines[at]}"
         ;;
-      *"drain node1"*) there_and_back "${lines[@]:at:3}" && at=$((at + 2)) ;;
+      *"drain node1"*) there_and_back "${lines[@]:at:6}" && at=$((at + 5)) ;;
+      *"drain node2"*) late_flush "${lines[@]:at:6}" && at=$((at + 5)) ;;
       *) follow "${lines[at]}" ;;
     esac || return 1
   done
-  attached=$(local_status node1 && local_status node2) || return 1
+  soon host_ports_answer && attached=$(local_status node1 && local_status node2) || return 1
   for name in $(kubectl get pods -A -o json |
     jq -r '.items[] |
       select(.spec.hostNetwork != true and .metadata.deletionTimestamp == null) |
