@@ -279,6 +279,13 @@ fn uninstall(dirs: &CniDirs, socket: &Path) -> anyhow::Result<Vec<String>> {
     }
     for path in copies(&dirs.bin_dir) {
         match fs::symlink_metadata(&path) {
+            // Its installer may have found this `loopback`, and brought none.
+            Ok(_) if path.ends_with(LOOPBACK) && has_other_network(&dirs.conf_dir) => {
+                let shown = path.display();
+                lines.push(format!(
+                    "did not remove {shown}: another network may need it"
+                ));
+            }
             Ok(file) if file.is_file() => remove(&path, &mut lines)?,
             Ok(_) => lines.push(format!(
                 "did not remove {}: it is not a regular file",
@@ -291,6 +298,18 @@ fn uninstall(dirs: &CniDirs, socket: &Path) -> anyhow::Result<Vec<String>> {
         }
     }
     Ok(lines)
+}
+
+fn has_other_network(conf_dir: &Path) -> bool {
+    let mut entries = fs::read_dir(conf_dir).into_iter().flatten().flatten();
+    entries.any(|entry| {
+        let name = entry.file_name();
+        let name = name.to_string_lossy();
+        matches!(
+            name.rsplit_once('.'),
+            Some((_, "conf" | "conflist" | "json"))
+        ) && name != FILE
+    })
 }
 
 fn remove(path: &Path, lines: &mut Vec<String>) -> anyhow::Result<()> {

@@ -114,6 +114,16 @@ fn another_loopback_is_neither_replaced_nor_removed() {
 }
 
 #[test]
+fn our_loopback_stays_for_the_next_network() {
+    let bench = Bench::new();
+    bench.install();
+    fs::write(bench.conf().with_file_name("05-next.conflist"), "{}").unwrap();
+    assert!(bench.uninstall()[1].ends_with("another network may need it"));
+    assert!(bench.bin(LOOPBACK).exists());
+    assert_eq!(bench.files(), 2);
+}
+
+#[test]
 fn other_plugins_are_in_the_chain_only_where_they_exist() {
     let bench = Bench::new();
     bench.install();
