@@ -19,6 +19,10 @@ spec:
         - sourceLabels: [__meta_kubernetes_pod_host_ip]
           targetLabel: __address__
           replacement: "$1:{{ last (splitList ":" $address) }}"
+        - sourceLabels: [__meta_kubernetes_pod_host_ip]
+          regex: "(.*:.*)"
+          targetLabel: __address__
+          replacement: "[$1]:{{ last (splitList ":" $address) }}"
         - {sourceLabels: [__meta_kubernetes_pod_node_name], targetLabel: instance}
         - {targetLabel: job, replacement: weft}
         # Both pods of a rollout are then one target, and no label hides one of the router's.
