@@ -13,6 +13,7 @@ if [ ! -e /etc/weft ]; then
   holds "the host has its address" within 120 ip route get 192.168.10.2
   holds "it joins as a gateway" /srv/weft init --secret-file /srv/secret --nickname office \
     --site office --gateway --routed-subnets 192.168.12.0/24 quic://192.168.10.2
+  [ "$failed" = 0 ] || exit
 fi
 holds "the router routes to Paris" within 300 has_route
 holds "Paris answers" within 120 weft ping paris

@@ -137,7 +137,7 @@ pub(super) fn install(bin: &Path, installed: &mut Installed) -> Result<bool> {
         if !Path::new(program).is_dir() {
             continue;
         }
-        let text = text.replace("=/usr/bin/", &format!("={}/", bin.display()));
+        let text = text.replace("/usr/bin/weft", &format!("{}/weft", bin.display()));
         let path = Path::new(program).join(path);
         // A symbolic link is how systemd masks a unit.
         if !path.is_symlink() && (installed.contains(&path) || !path.exists()) {
