@@ -5,13 +5,13 @@
 #   pc .3 ──────────┬── 192.168.12.0/24 ── edge ── 192.168.10.0/24 ── paris .2
 #   the gateway .2 ─┘
 #
-#   PROGRAMS=DIR   the directory of the binaries; by default that of the tests
+#   WEFT_BIN=FILE  the binary; by default that of the tests
 # Needs root, and no KVM.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 target=${CARGO_TARGET_DIR:-$here/../../target}
 work=$target/debian-cloud
-weft=${PROGRAMS:-$target/debug}/weft
+weft=${WEFT_BIN:-$target/debug/weft}
 export WEFT_SOCKET=$work/state/socket WEFT_CONFIG=/dev/null
 edge=weft-gateway-edge paris=weft-gateway-paris pc=weft-gateway-pc
 
