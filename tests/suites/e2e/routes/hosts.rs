@@ -272,6 +272,55 @@ fn the_longest_prefix_wins_and_a_vanished_route_falls_back_to_the_overlay() -> R
 }
 
 #[test]
+fn a_guest_takes_a_route_unless_it_may_be_a_stranger_or_a_container_with_a_policy() -> Result<()> {
+    scenario(|fabric| {
+        let sites = Sites::new(fabric)?;
+        let east = &sites.east;
+        let mut guest = fabric.container("guest")?;
+        let name = guest.netns().name();
+        shell(
+            east,
+            &format!(
+                "sysctl net.ipv4.ip_forward=1
+                ip link add virbr0 up type bridge; ip address add 172.17.0.1/24 dev virbr0
+                ip link add veth0 up master virbr0 type veth peer eth1 netns {name}"
+            ),
+        )?;
+        let netns = guest.netns().clone();
+        netns.ip("link set eth1 up")?;
+        netns.ip("address add 172.17.0.2/24 dev eth1")?;
+        netns.ip("route add default via 172.17.0.1")?;
+        sites.approve()?;
+        let has_leaked = watch_leaks(fabric)?;
+        let wait_until = |what, is_open| {
+            deadline::until_true(what, SOON, || {
+                Ok(reaches(&netns, sites.far.address())? == is_open)
+            })
+        };
+        wait_until("the guest takes the route", true)?;
+        shell(east, "ip link add eth9 master virbr0 type veth peer switch")?;
+        wait_until("a NIC closes the bridge", false)?;
+        shell(east, "ip link del eth9")?;
+        wait_until("the bridge is open again", true)?;
+
+        let policy = fabric.home().join("policy.yaml");
+        std::fs::write(
+            &policy,
+            "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: closed},
+              spec: {podSelector: {}, policyTypes: [Egress]}}",
+        )?;
+        east.expect(&["policy", "apply", &policy.to_string_lossy()])?;
+        east.attach_with(&mut guest, &["--no-default-route"])?;
+        wait_until("the policy applies", false)?;
+        netns.ip("address add 172.30.0.9 dev eth1")?;
+        netns.ip("route replace default via 172.17.0.1 src 172.30.0.9")?;
+        shell(east, "ip route add 172.30.0.9 dev virbr0")?;
+        ensure!(!reaches(&netns, sites.far.address())? && !has_leaked()?);
+        Ok(())
+    })
+}
+
+#[test]
 fn the_next_vlan_of_a_site_does_not_depend_on_its_announcer() -> Result<()> {
     scenario(|fabric| {
         let mut hosts = [
