@@ -98,7 +98,7 @@ test-without-root:
 NIGHTLY := test-timed e2e-internet e2e-chaos e2e-networks e2e-networks-kernel e2e-underlays \
   e2e-policies e2e-soak sim-worlds sim-membership fuzz fuzz-tenant bench-instructions bench-scale \
   check-features e2e-kernel e2e-package e2e-upgrade e2e-podman e2e-names e2e-docker-13 \
-  e2e-admission e2e-kubernetes-all e2e-rollout e2e-conformance
+  e2e-used-hosts e2e-admission e2e-kubernetes-all e2e-rollout e2e-conformance
 ## tier 3, hours: wall-clock limits, instruction counts, fuzzing, upgrades, other kernels, all
 ## Kubernetes modes
 test-nightly:
@@ -234,6 +234,12 @@ e2e-networks-kernel: tested
 	$(NETWORKS) WEFT_SEEDS=$(or $(SEEDS),20) $(RUN_TESTS) \
 	  --config 'target.$(HOST).runner = ["$(CURDIR)/tests/kernels/run.sh", "$(or $(DEBIAN),12)"]' \
 	  --test=networks -- --nocapture $(NETWORKS_TEST)
+
+# SEEDS=1: how many.
+### 50 generated hosts that are in use, before and after Weft; docs/testing.md
+e2e-used-hosts: tested
+	WEFT_SEED=$(SEED) WEFT_SEEDS=$(or $(SEEDS),50) RAYON_NUM_THREADS=4 \
+	  $(RUN_TESTS) --test=e2e -- --nocapture used_host::
 
 # SEEDS=5: this many real ones, and ten times as many simulated ones.
 ### NAT, second networks and VPNs: 500 simulated underlays and 50 real ones

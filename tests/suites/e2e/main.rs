@@ -82,3 +82,4 @@ mod status;
 mod taken_ports;
 mod terminal;
 mod underlays;
+mod used_host;

@@ -1,0 +1,272 @@
+//! What worked on a host before Weft still works, and what was closed is still closed, unless a
+//! command has named the change. There is no model: the oracle is the same host without Weft.
+
+mod lab;
+mod probes;
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use ipnet::Ipv4Net;
+use rand::rngs::StdRng;
+use rand::seq::SliceRandom as _;
+use rand::{RngExt as _, SeedableRng as _};
+use rayon::iter::{IntoParallelIterator as _, ParallelIterator as _};
+use weft_tests::host::first_address;
+use weft_tests::problems::{Code, find};
+use weft_tests::traffic::{ECHO_PORT, Echo};
+use weft_tests::{Machine, deadline, scenario, seeds};
+
+use lab::{Draw, FORWARDED_PORT, GUEST, HOST, Lab, NEIGHBOUR, VAULT};
+use probes::Probes;
+
+const LIMIT: Duration = Duration::from_secs(40);
+const VIP: &str = "10.99.0.50";
+const POLICY: &str =
+    "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: web},
+  spec: {podSelector: {matchLabels: {name: web}}, policyTypes: [Egress]}}";
+
+#[test]
+fn a_host_works_as_it_did_before_weft() -> Result<()> {
+    weft_tests::sys::raise_descriptor_limit();
+    let fails = |seed: &u64| {
+        let outcome = run(*seed);
+        match &outcome {
+            Ok(()) => println!("seed {seed} passes"),
+            Err(error) => println!("seed {seed} fails: {error:#}"),
+        }
+        outcome.is_err()
+    };
+    let failed: Vec<u64> = seeds(4..7).into_par_iter().filter(fails).collect();
+    ensure!(failed.is_empty(), "the seeds {failed:?} fail");
+    Ok(())
+}
+
+fn run(seed: u64) -> Result<()> {
+    let mut rng = StdRng::seed_from_u64(seed);
+    let draw = Draw::new(&mut rng);
+    let mut steps = vec![Step::Route, Step::Vip, Step::Egress, Step::Policy];
+    steps.shuffle(&mut rng);
+    steps.insert(rng.random_range(2..=4), Step::Reboot);
+    steps.insert(0, Step::Install);
+    steps.push(Step::Uninstall);
+
+    scenario(|fabric| {
+        let lab = Lab::new(fabric, draw)?;
+        let mut trial = Trial {
+            probes: Probes::record(&lab)?,
+            lab,
+            web: None,
+        };
+        let mut faults = Vec::new();
+        for step in &steps {
+            let taken = trial.take(*step);
+            let mut found = trial.probes.differences(&trial.lab)?;
+            found.extend(trial.lab.broken_sessions());
+            found.extend(taken.as_ref().err().map(|error| format!("{error:#}")));
+            faults.extend(found.iter().map(|fault| format!("{step:?}: {fault}")));
+            if taken.is_err() {
+                break;
+            }
+        }
+        ensure!(faults.is_empty(), "{draw:?}\n{}", faults.join("\n"));
+        Ok(())
+    })
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Step {
+    Install,
+    Route,
+    Vip,
+    Egress,
+    Policy,
+    Reboot,
+    Uninstall,
+}
+
+struct Trial<'a> {
+    lab: Lab<'a>,
+    probes: Probes,
+    /// The address and the server of the host's container.
+    web: Option<(Ipv4Addr, Echo)>,
+}
+
+impl Trial<'_> {
+    fn take(&mut self, step: Step) -> Result<()> {
+        let Lab { host, peer, .. } = &self.lab;
+        match step {
+            Step::Install => {
+                self.install()?;
+                self.attach()?;
+            }
+            Step::Route => self.route()?,
+            Step::Vip => {
+                add_vip(peer, &format!("./weft publish {VIP}:443 web:{ECHO_PORT}"))?;
+                self.probes
+                    .expect_tcp("neighbour", (VIP.parse()?, 443), true);
+                self.probes
+                    .expect("neighbour", (VIP.parse()?, ECHO_PORT), false);
+            }
+            Step::Egress => {
+                add_vip(peer, "./weft egress user 10.99.0.51 && ./weft attach user")?;
+                self.probes
+                    .expect_tcp("user", (NEIGHBOUR[0].parse()?, ECHO_PORT), true);
+            }
+            Step::Policy => {
+                host.run("./weft policy apply -", POLICY)?
+                    .success("weft policy apply")?;
+            }
+            Step::Reboot => {
+                let (web, _) = self.web.as_ref().context("no container")?;
+                self.lab
+                    .reboot(&format!("./weft init && ./weft attach web --address {web}"))?;
+            }
+            Step::Uninstall => {
+                host.shell("./weft uninstall --yes")?;
+                self.probes.expect_as_before();
+            }
+        }
+        Ok(())
+    }
+
+    /// Sets both hosts up, and takes the way on that each refusal names.
+    fn install(&self) -> Result<()> {
+        let draw = self.lab.draw;
+        let mut founding = "--ipv6-prefix fd00:77::/96".to_owned();
+        let mut flags = draw.site_flags("here");
+        let mut has_overlap = draw.uses_range();
+        let mut takes_port_53 = draw.dns_server == "0.0.0.0";
+        let before = self.lab.snapshot()?;
+        loop {
+            let Lab { host, peer, .. } = &self.lab;
+            let outcome = if draw.joins {
+                peer.lose_disk()?;
+                peer.shell(&format!(
+                    "./weft init {founding} {}",
+                    draw.site_flags("there")
+                ))?;
+                host.run(&join_command(peer, &flags), "")?
+            } else {
+                host.run(&format!("./weft init {founding} {flags}"), "")?
+            };
+            if outcome.code == 0 {
+                break;
+            }
+            let refusal = outcome.stderr;
+            ensure!(
+                self.lab.snapshot()? == before,
+                "the host has changed: {refusal}"
+            );
+            if takes_port_53 && refusal.contains("--no-dns") {
+                takes_port_53 = false;
+                flags.push_str(" --no-dns");
+                continue;
+            }
+            ensure!(has_overlap && refusal.contains("10.40.0."), "{refusal}");
+            has_overlap = false;
+            let range = if draw.joins {
+                "10.200.0.0/16"
+            } else {
+                free_range(&refusal)?
+            };
+            founding = format!("{founding} --range {range}");
+        }
+        if !draw.joins {
+            self.lab
+                .peer
+                .shell(&join_command(&self.lab.host, &draw.site_flags("there")))?;
+        }
+        Ok(())
+    }
+
+    /// Attaches `web` to the host, and `user` and `intruder` to its peer. The intruder sends all
+    /// packets to the host, and must reach only `web`.
+    fn attach(&mut self) -> Result<()> {
+        let Lab {
+            host, peer, draw, ..
+        } = &self.lab;
+        let printed = host.shell("./weft attach web")?;
+        let web = first_address(&printed)?;
+        self.web = Some((web, Echo::start_at(&host.netns("web")?, web)?));
+        peer.shell("./weft attach user && ./weft attach intruder --no-default-route")?;
+
+        let (bridge, _) = deadline::until("the bridge has an address", LIMIT, || {
+            let listed = host.shell("ip -4 -brief address show weft")?;
+            let mut all = listed
+                .split(' ')
+                .filter_map(|word| word.parse::<Ipv4Net>().ok());
+            Ok(all.find(|net| net.contains(&web)))
+        })?;
+        let mac = host.shell(draw.intruders_next_hop)?;
+        let intruder = peer.netns("intruder")?;
+        intruder.ip(&format!(
+            "neighbour add fe80::9 dev eth0 lladdr {}",
+            mac.trim()
+        ))?;
+        for version in ["-4", "-6"] {
+            intruder.ip(&format!(
+                "{version} route add default via inet6 fe80::9 dev eth0"
+            ))?;
+        }
+
+        let mut closed: Vec<IpAddr> = vec![
+            bridge.addr().into(),
+            bridge.broadcast().into(),
+            format!("fd00:77::{}", bridge.addr()).parse()?,
+            Ipv4Addr::BROADCAST.into(),
+            Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1).into(),
+        ];
+        for address in HOST.iter().chain(&NEIGHBOUR).chain(&GUEST) {
+            closed.push(address.parse()?);
+        }
+        for address in closed {
+            self.probes.expect_closed("intruder", address);
+        }
+        self.probes
+            .expect_tcp("peer", (bridge.addr().into(), FORWARDED_PORT), false);
+        for client in ["intruder", "guest", "neighbour"] {
+            self.probes
+                .expect_tcp(client, (web.into(), ECHO_PORT), client == "intruder");
+        }
+        Ok(())
+    }
+
+    fn route(&mut self) -> Result<()> {
+        let Lab {
+            host, peer, draw, ..
+        } = &self.lab;
+        peer.shell("./weft init --routed-subnets 10.99.1.0/24,fd99:1::/64,10.77.0.0/24,fd77::/64")?;
+        for address in VAULT {
+            let vault = (address.parse()?, ECHO_PORT);
+            self.probes.expect("host", vault, true);
+            self.probes.expect("guest", vault, draw.forwards);
+        }
+        if draw.has_static_routes && draw.has_two_sites {
+            deadline::until("the overlap is reported", LIMIT, || {
+                find(host.host(), Code::RouteOverlap)
+            })?;
+        }
+        Ok(())
+    }
+}
+
+/// Repeats a command that is refused until a host on the VIP's LAN has answered.
+fn add_vip(admin: &Machine, line: &str) -> Result<()> {
+    deadline::until(line, LIMIT, || admin.shell(line).map(Some)).map(drop)
+}
+
+fn join_command(admin: &Machine, flags: &str) -> String {
+    let admin = admin.host().name();
+    format!("ssh {admin} weft token --admin | ./weft join - {flags}")
+}
+
+/// Returns the range that a refusal suggests.
+fn free_range(refusal: &str) -> Result<&str> {
+    let found = regex::Regex::new(r"--range\s+([\d.]+/\d+)")?.captures(refusal);
+    let range = found.and_then(|found| found.get(1));
+    Ok(range
+        .with_context(|| format!("no free range: {refusal}"))?
+        .as_str())
+}
