@@ -12,10 +12,10 @@
 //! -o <bridge> -m conntrack --ctstate RELATED,ESTABLISHED,DNAT -j ACCEPT
 //! ```
 //!
-//! A host that announces subnets has a plain `-o <bridge>` as its second rule, because their
-//! machines open connections. `vxlan::filter::inbound` still drops those of all others.
+//! A host also has `-s <subnet> -o <bridge>` for each subnet that it announces, because those
+//! machines open connections. Whether its guests may do so is left to the host's own rules.
 //!
-//! Both rules go after those of other programs, but before an unconditional drop, so existing
+//! Our rules go after those of other programs, but before an unconditional drop, so existing
 //! restrictions stay in effect: kube-proxy rejects connections to services without endpoints in
 //! this chain, and some policy engines keep all their rules in it. When another program appends
 //! rules later, ours are moved behind them.
@@ -26,7 +26,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::net::IpAddr;
 
+use ipnet::IpNet;
 use weft_nftables::{Expression, Rule, status};
 
 use super::HostRules;
@@ -68,8 +70,8 @@ pub enum Accept {
     FromBridge,
     /// Accepts packets to the bridge that belong to an established, related or DNATed connection.
     Replies,
-    /// Accepts all packets to the bridge.
-    ToBridge,
+    /// Accepts the packets from an announced subnet to the bridge.
+    FromSubnet(IpNet),
 }
 
 impl fmt::Display for Accept {
@@ -77,7 +79,7 @@ impl fmt::Display for Accept {
         f.write_str(match self {
             Self::FromBridge => "traffic from the bridge",
             Self::Replies => "replies to the bridge",
-            Self::ToBridge => "traffic to the bridge",
+            Self::FromSubnet(subnet) => return write!(f, "traffic from {subnet} to the bridge"),
         })
     }
 }
@@ -159,11 +161,30 @@ impl ForwardChange {
 }
 
 impl Accept {
-    /// All rules.
-    pub const ALL: [Self; 3] = [Self::FromBridge, Self::Replies, Self::ToBridge];
-    /// The rules of a host that announces no subnet, and of one that does.
+    /// The rules of every host.
     pub(super) const USUAL: [Self; 2] = [Self::FromBridge, Self::Replies];
-    const OF_ANNOUNCER: [Self; 2] = [Self::FromBridge, Self::ToBridge];
+
+    /// Returns the usual rules, and one for each of these subnets.
+    pub(crate) fn with_subnets(
+        subnets: impl IntoIterator<Item = IpNet>,
+    ) -> impl Iterator<Item = Self> {
+        Self::USUAL
+            .into_iter()
+            .chain(subnets.into_iter().map(Self::FromSubnet))
+    }
+
+    /// Returns the subnet of a rule that has the form of [`Self::FromSubnet`].
+    pub(crate) fn subnet_of(rule: &Rule) -> Option<IpNet> {
+        let [_, Expression::Masked(mask), Expression::Is(network), ..] = &*rule.expressions else {
+            return None;
+        };
+        let address = |bytes: &[u8]| {
+            let four = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+            four.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from))
+                .ok()
+        };
+        IpNet::with_netmask(address(network)?, address(mask)?).ok()
+    }
 
     /// Returns the rule for nftables. Unless the chain [`is_native`](Self::is_native),
     /// `iptables-nft` can parse it too.
@@ -174,7 +195,7 @@ impl Accept {
             Self::FromBridge => rule.iifname(name),
             Self::Replies if is_native => rule.oifname(name).ct_status(KNOWN_STATUS),
             Self::Replies => rule.oifname(name).xt_established_or_dnat(),
-            Self::ToBridge => rule.oifname(name),
+            Self::FromSubnet(subnet) => rule.ip_saddr(subnet).oifname(name),
         };
         rule.counter().accept()
     }
@@ -194,9 +215,13 @@ impl Accept {
     /// Returns the rule as `iptables -S` prints it.
     pub(crate) fn words(self, bridge: &BridgeName) -> Vec<String> {
         let tag = tag(bridge);
+        let source;
         let words = match self {
             Self::FromBridge => vec!["-i", bridge.as_str()],
-            Self::ToBridge => vec!["-o", bridge.as_str()],
+            Self::FromSubnet(subnet) => {
+                source = subnet.to_string();
+                vec!["-s", &source, "-o", bridge.as_str()]
+            }
             Self::Replies => {
                 vec![
                     "-o",
@@ -262,14 +287,14 @@ pub(crate) fn plan_forward(
     found: &BTreeMap<ForwardBackend, ForwardChain>,
 ) -> Vec<ForwardChange> {
     let mut changes = Vec::new();
-    let wanted = if rules.subnets.own.is_empty() {
-        Accept::USUAL
-    } else {
-        Accept::OF_ANNOUNCER
-    };
     for (&backend, chain) in found {
         let mut missing: BTreeSet<Accept> = if rules.forwards(backend) && chain.matters() {
-            wanted.into()
+            let is_ipv4 = matches!(backend, ForwardBackend::Nftables | ForwardBackend::Legacy);
+            let subnets = rules.subnets.own.keys().map(IpNet::trunc);
+            // iptables would not print a source of length 0, which no host may announce anyway.
+            let fits =
+                |subnet: &IpNet| subnet.addr().is_ipv4() == is_ipv4 && subnet.prefix_len() > 0;
+            Accept::with_subnets(subnets.filter(fits)).collect()
         } else {
             BTreeSet::new()
         };

@@ -126,8 +126,7 @@ impl ForwardChains {
     fn classify(&self, found: FoundChain) -> ForwardChain {
         let is_native = Accept::is_native(&found.rules);
         let rules = found.rules.into_iter().map(|(handle, rule)| {
-            let accept = Accept::ALL
-                .into_iter()
+            let accept = Accept::with_subnets(Accept::subnet_of(&rule))
                 .find(|accept| accept.rule(&self.bridge, is_native) == rule);
             let found = RuleKind::new(&self.bridge, &rule.comment, accept, rule.drops_everything());
             (Locator::Handle(handle), found)

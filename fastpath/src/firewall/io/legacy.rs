@@ -176,9 +176,8 @@ fn classify(shown: &str, bridge: &BridgeName) -> ForwardChain {
             .windows(2)
             .find(|pair| pair[0] == "--comment")
             .map_or("", |pair| pair[1].as_str());
-        let accept = Accept::ALL
-            .into_iter()
-            .find(|accept| accept.words(bridge) == rule);
+        let source = rule.get(1).and_then(|word| word.parse().ok());
+        let accept = Accept::with_subnets(source).find(|accept| accept.words(bridge) == rule);
         let found = RuleKind::new(bridge, comment, accept, drops_everything(&rule));
         (Locator::Words(rule), found)
     });

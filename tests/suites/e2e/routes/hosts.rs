@@ -302,6 +302,15 @@ fn a_guest_takes_a_route_unless_it_may_be_a_stranger_or_a_container_with_a_polic
         wait_until("a NIC closes the bridge", false)?;
         shell(east, "ip link del eth9")?;
         wait_until("the bridge is open again", true)?;
+        for iptables in ["iptables-nft", "iptables-legacy"] {
+            shell(east, &format!("{iptables} -P FORWARD DROP"))?;
+            deadline::until_true("Weft has added its rules", SOON, || {
+                Ok(shell(east, &format!("{iptables} -S"))?.contains(&format!("-s {EAST} -o weft")))
+            })?;
+            wait_ended(east, Code::KernelFailed)?;
+            wait_until("the host's firewall stops the guest", false)?;
+            shell(east, &format!("{iptables} -P FORWARD ACCEPT"))?;
+        }
 
         let policy = fabric.home().join("policy.yaml");
         std::fs::write(
