@@ -16,7 +16,7 @@
 //!     iifgroup <ours> goto select
 //!     iifname @bridges ip saddr @clients-4 goto select           Docker's second interface
 //!     ip saddr <subnet of this host> iifname <its NIC> goto machine
-//!     iifname @guests ip daddr @remote-4 ct label set 122        masqueraded, and takes the guard
+//!     ip saddr <guests> iifname <their bridge> ip daddr @remote-4 ct label set 122
 //!   }
 //!   chain own-replies { ct direction reply goto replies }
 //!   chain by-nic  { ct direction original ct label set 124 }
@@ -63,7 +63,6 @@ use crate::vip::egress::{marked, suppress_redirects};
 
 const WHAT: &str = "subnet routes";
 const BRIDGES: &str = "bridges";
-const GUESTS: &str = "guests";
 /// The TCP flag.
 const SYN: u8 = 2;
 
@@ -169,7 +168,6 @@ impl SubnetRules<'_> {
     fn add_sets(&self, table: &mut Table) {
         let Self { subnets, host, .. } = self;
         table.add_set(BRIDGES, Set::interfaces(&subnets.other_bridges));
-        table.add_set(GUESTS, Set::interfaces(subnets.guests(host).into_keys()));
         let peers = &subnets.peers | &self.vips.closed;
         let targets = subnets.targets(host);
         for ip in IpVersion::ALL {
@@ -241,7 +239,9 @@ impl SubnetRules<'_> {
             );
         }
         rules.extend(self.dispatch_machines());
-        rules.extend(IpVersion::ALL.map(label_guest));
+        for (bridge, networks) in self.subnets.guests(self.host) {
+            rules.extend(networks.iter().map(|network| label_guest(bridge, *network)));
+        }
         rules
     }
 
@@ -617,12 +617,14 @@ impl SubnetRules<'_> {
 
 /// Returns the rule that admits a guest's connection to a remote subnet, if the host forwards for
 /// that guest by itself.
-fn label_guest(ip: IpVersion) -> Rule {
+fn label_guest(bridge: &str, network: IpNet) -> Rule {
+    let ip = IpVersion::of(network.addr());
     Rule::new("from a guest")
         .ct_state(state::NEW)
-        .iifname_in(GUESTS)
+        .inet_saddr(network)
+        .iifname(bridge)
         .iifname_not_in(&ip.name("limited"))
-        .with(is_to_remote(ip))
+        .ip_daddr_in(ip, &ip.name("remote"))
         .ct_label_set(FROM_GUEST)
         .build()
 }

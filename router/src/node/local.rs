@@ -508,12 +508,16 @@ impl LocalHost {
             vips,
             ..
         } = self;
-        let rules = containers.firewall(
+        let mut rules = containers.firewall(
             &self.others,
             vips.plan().kernel.clone(),
             self.routes.plan().clone(),
         );
         let enforcement = policies.enforcement();
+        if enforcement.is_empty() {
+            // There is no policy to escape.
+            rules.subnets.unenforced_bridges.clear();
+        }
         let links = Desired {
             // Policies see the packets between containers only if the bridge passes them to the
             // firewall. So does kube-proxy, which must translate the replies of a service's pods.
