@@ -177,8 +177,10 @@ impl SubnetRoutes {
     /// length the subnet wins.
     fn narrower_routes(&self, host: &HostRouting) -> BTreeSet<IpNet> {
         host.specific()
-            .filter(|route| route.is_static && !self.routes.contains_key(&route.destination))
+            .filter(|route| route.is_static)
             .map(|route| route.destination)
+            .chain(host.blackholes.iter().copied())
+            .filter(|prefix| !self.routes.contains_key(prefix))
             .filter(|prefix| {
                 longest_match(&self.routes, *prefix).is_some_and(|hop| hop != NextHop::Here)
             })

@@ -93,6 +93,7 @@ impl RouteKeeper {
             }
             self.guard.read_routes(&messages);
             Arc::make_mut(host).routes = observe::foreign_routes(&self.kernel, &messages).await?;
+            Arc::make_mut(host).blackholes = observe::blackholes(&messages);
             self.dumped_for = inputs;
         }
         Ok(())

@@ -17,6 +17,8 @@ pub struct HostRouting {
     /// The routes of other programs that overlap a routed subnet, with one element for each next
     /// hop.
     pub(crate) routes: BTreeSet<Route>,
+    /// The destinations of such routes in the main table that discard packets.
+    pub(crate) blackholes: BTreeSet<IpNet>,
     /// The MAC address of each bridge of another program on which the host has an address.
     pub(crate) bridges: BTreeMap<String, MacAddr>,
     /// The networks of those bridges that hold only *guests*: containers and virtual machines

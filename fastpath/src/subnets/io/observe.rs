@@ -128,6 +128,21 @@ pub(super) async fn dump(
     .await
 }
 
+/// Returns the destinations that the main table discards.
+pub(super) fn blackholes(messages: &[RouteMessage]) -> BTreeSet<IpNet> {
+    let kinds = [
+        RouteType::BlackHole,
+        RouteType::Unreachable,
+        RouteType::Prohibit,
+    ];
+    messages
+        .iter()
+        .filter(|route| route.header.table == RouteHeader::RT_TABLE_MAIN)
+        .filter(|route| kinds.contains(&route.header.kind))
+        .filter_map(destination)
+        .collect()
+}
+
 /// Returns the unicast routes among `messages` that leave by an interface which is not Weft's.
 pub(super) async fn foreign_routes(
     kernel: &Kernel,

@@ -259,6 +259,11 @@ fn the_longest_prefix_wins_and_a_vanished_route_falls_back_to_the_overlay() -> R
         east.netns().ip("route add 10.99.1.0/25 via 10.99.0.254")?;
         wait_device(east, 100, "eth0")?;
         wait_device(east, 70, "weft")?;
+        east.netns().ip("route add blackhole 10.99.1.240/28")?;
+        deadline::until_true("the blackhole wins", SOON, || {
+            Ok(east.netns().ip("route get 10.99.1.241").is_err())
+        })?;
+        east.netns().ip("route del 10.99.1.240/28")?;
         east.kill()?;
         east.netns().ip("route del 10.99.1.0/25")?;
         wait_device(east, 100, "weft")?;
