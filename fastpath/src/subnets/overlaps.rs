@@ -16,6 +16,10 @@ impl SubnetRoutes {
         let report = |subnet: &IpNet| {
             let overlaps = host.specific().filter_map(|route| {
                 let shared = intersection(*subnet, route.destination)?;
+                let mut around = std::iter::successors(Some(shared), IpNet::supernet);
+                if around.find(|prefix| self.routes.contains_key(prefix)) != Some(*subnet) {
+                    return None;
+                }
                 let is_remote = longest_match(&targets, shared).is_some_and(Target::is_remote);
                 (is_remote || self.is_hidden_by(subnet, route, host))
                     .then_some((is_remote, shared, route))
