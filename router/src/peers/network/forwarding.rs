@@ -6,9 +6,9 @@
 //!  gateways' records ──► SiteLinks ──► relays ────────┘
 //! ```
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use weft_dns::SiteId;
 use weft_gossip::{Connected, Mesh, PeerName};
@@ -24,6 +24,10 @@ use crate::peers::datapath::{
 };
 use crate::peers::entries::{RelayedPeer, VxlanSource};
 
+/// How long sleeve keeps trying a link between sites that has neither a session nor frames. Its
+/// heartbeats and handshakes would cost 9 MB a day, and the mesh's probes find the link again.
+const DEAD_LINK_TIMEOUT: Duration = Duration::from_secs(45);
+
 /// The forwarding state of all peers.
 pub(crate) struct Forwarding {
     profiles: Profiles,
@@ -35,6 +39,8 @@ pub(crate) struct Forwarding {
     /// It serves only to suggest `uplink-rate`.
     pub(crate) congestion: Option<(Congestion, Instant)>,
     pub(crate) handshakes: Handshakes,
+    /// Since when the direct path to a peer in another site has had neither a session nor frames.
+    dead_links: BTreeMap<PeerName, Instant>,
     outputs: VecDeque<Output>,
 }
 
@@ -59,6 +65,7 @@ impl Forwarding {
             }),
             congestion: None,
             handshakes,
+            dead_links: BTreeMap::new(),
             outputs: VecDeque::new(),
         }
     }
@@ -72,6 +79,14 @@ impl Forwarding {
     pub(super) fn note_session(&mut self, peer: PeerName, connected: Connected, outbound: bool) {
         self.profiles.note_session(peer, connected, outbound);
         self.pin_sleeve_source(peer);
+        if self.dead_links.remove(&peer).is_some() {
+            let address = self
+                .datapaths
+                .peer(peer)
+                .and_then(|known| known.profile().sleeve);
+            self.outputs
+                .push_back(Output::Data(Command::Address { peer, address }));
+        }
     }
 
     /// Handles a new record of a peer.
@@ -111,6 +126,7 @@ impl Forwarding {
         self.site_links.forget(peer, mesh, now);
         self.refresh_links(mesh, now);
         self.profiles.forget(peer);
+        self.dead_links.remove(&peer);
         mesh.set::<VxlanSource>(&peer, None, now);
     }
 
@@ -317,14 +333,35 @@ impl Forwarding {
     /// Tells the mesh whether frames reach a peer directly. If they do not, it tries to move the
     /// gossip session to another address of the peer.
     pub(super) fn report_frames(&self, peer: PeerName, mesh: &mut Mesh, now: Instant) {
-        let are_lost = |known: &Peer| known.is_relayed() || known.choice().datapath.is_none();
-        mesh.report_frames(peer, !self.datapaths.peer(peer).is_some_and(are_lost), now);
+        mesh.report_frames(
+            peer,
+            !self.datapaths.peer(peer).is_some_and(loses_direct_frames),
+            now,
+        );
+    }
+
+    /// Takes the address of a dead link from the data plane, until the next session.
+    fn expire_dead_link(&mut self, peer: PeerName, mesh: &Mesh, now: Instant) {
+        let Some(known) = self.datapaths.peer(peer) else {
+            return;
+        };
+        let is_link = known.profile().other_site && known.profile().sleeve.is_some();
+        if !is_link || mesh.has_session(peer) || !loses_direct_frames(known) {
+            return;
+        }
+        let since = *self.dead_links.entry(peer).or_insert(now);
+        if now >= since + DEAD_LINK_TIMEOUT {
+            let address = None;
+            self.outputs
+                .push_back(Output::Data(Command::Address { peer, address }));
+        }
     }
 
     /// Searches for relays to a peer. Also starts a liveness check, because the gossip session is
     /// slow to detect a dead host.
     fn look_for_relays(&mut self, peer: PeerName, mesh: &mut Mesh, now: Instant) {
         mesh.verify(peer, now);
+        self.expire_dead_link(peer, mesh, now);
         self.find_route(peer, mesh);
         let extra_timeout = mesh.extra_timeout(now);
         let known = self.datapaths.peer(peer);
@@ -364,6 +401,10 @@ impl Forwarding {
             self.find_paths(peer, mesh, now);
         }
     }
+}
+
+fn loses_direct_frames(peer: &Peer) -> bool {
+    peer.is_relayed() || peer.choice().datapath.is_none()
 }
 
 /// Whether a peer is in another site.
