@@ -242,7 +242,7 @@ e2e-used-hosts: tested
 	  $(RUN_TESTS) --test=e2e -- --nocapture used_host::
 
 # SEEDS=5: this many real ones, and ten times as many simulated ones.
-### NAT, second networks and VPNs: 500 simulated underlays and 50 real ones
+### NAT, second networks and VPNs: 500 simulated underlays and histories, and 50 real underlays
 e2e-underlays: tested
 	WEFT_SEED=$(SEED) WEFT_SEEDS=$(or $(SEEDS),50)0 \
 	  $(CARGO_TEST) $(PLAIN) --lib -- --nocapture sim::tests::underlays

@@ -19,7 +19,7 @@ pub use cost::is_private;
 pub(crate) use cost::{Cost, LocalNics};
 pub(crate) use observed::Observations;
 
-/// The most `local`, `nics` and `observed` addresses that are read from a record. Each one is a
+/// The most addresses of each kind that are read from a record. Each one is a
 /// dial candidate, so these bound the dials that one record can cause.
 pub(crate) const LOCAL_LIMIT: usize = 16;
 pub(crate) const NIC_LIMIT: usize = 8;
@@ -59,6 +59,9 @@ pub(crate) struct MeshAddresses {
     pub(crate) observed: Vec<IpAddr>,
     /// The TCP port at `nics` and `observed`.
     pub(crate) port: u16,
+    /// Where peers see the QUIC port of a gateway, if its NAT changes the port. These are dialled
+    /// beside `observed`, so a wrong port costs no path.
+    pub(crate) mapped: Vec<SocketAddr>,
 }
 
 impl MeshAddresses {
@@ -109,6 +112,7 @@ impl Schema for MeshAddresses {
             nics: self.nics.to_wire(),
             observed: self.observed.to_wire(),
             port: self.port.to_wire(),
+            mapped: self.mapped.to_wire(),
         }
     }
 
@@ -116,11 +120,13 @@ impl Schema for MeshAddresses {
         wire.addresses.truncate(LOCAL_LIMIT);
         wire.nics.truncate(NIC_LIMIT);
         wire.observed.truncate(OBSERVED_LIMIT);
+        wire.mapped.truncate(OBSERVED_LIMIT);
         Ok(Self {
             local: Schema::from_wire(wire.addresses)?,
             nics: Schema::from_wire(wire.nics)?,
             observed: Schema::from_wire(wire.observed)?,
             port: Schema::from_wire(wire.port)?,
+            mapped: Schema::from_wire(wire.mapped)?,
         })
     }
 }

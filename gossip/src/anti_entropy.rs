@@ -167,6 +167,7 @@ impl AntiEntropy {
             | Message::Pong(_)
             | Message::Gossip(_)
             | Message::Ledger(..)
+            | Message::Observed(_)
             | Message::Relayed(_) => {}
         }
     }

@@ -20,6 +20,7 @@ mod paths;
 mod refusals;
 mod view;
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -72,8 +73,8 @@ pub(crate) enum Event {
     /// A session has opened, with the given local address. The mesh must send this router's record
     /// to the peer.
     Opened(SessionHandle, Option<SocketAddr>),
-    /// A peer says that it sees this router at this address.
-    Observed(PeerName, IpAddr),
+    /// A peer says that it sees this router at this address, and its QUIC port at this port.
+    Observed(PeerName, IpAddr, Option<u16>),
     /// A refusal has come with this decision, whose signature is not checked yet.
     Revocation(Box<SignedDecision>),
     /// The router with this Noise key has refused this one as a clone. The mesh must still check
@@ -129,6 +130,9 @@ struct Link {
     dial_port: u16,
     cost: Cost,
     frames: paths::Frames,
+    probation: Option<paths::Probation>,
+    /// When the session has passed its probation.
+    returned: Option<Instant>,
 }
 
 impl Link {
@@ -166,6 +170,8 @@ impl Link {
             dial_port,
             cost: pending.path.cost_with(who.path),
             frames: paths::Frames::Pass,
+            probation: None,
+            returned: None,
         }
     }
 
@@ -257,6 +263,9 @@ impl Connections {
                 Received::Message(Message::Refused(refusal)) => {
                     self.refused(connection, &refusal, now)
                 }
+                Received::Message(Message::Observed(seen)) if link.is_quic_client() => {
+                    self.observed(connection, seen.ip(), Some(seen.port()))
+                }
                 Received::Message(message) => self.report_message(from, message),
                 Received::Unreadable => self.reports.counters.unreadable += 1,
                 Received::Introduced(_) => {} // Occurs only during the handshake.
@@ -313,6 +322,23 @@ impl Connections {
             self.follow_active(peer, now);
             self.reports.output(established);
         }
+        self.send(connection, &Message::Observed(remote));
+    }
+
+    /// Handles a peer's report of where it sees this end of a connection.
+    fn observed(&mut self, connection: ConnectionId, seen: IpAddr, port: Option<u16>) {
+        let Some(link) = self.links.get(&connection) else {
+            return;
+        };
+        // Ignore a report of our local address, which shows no NAT, and one of the peer's own
+        // address: if we advertised that, other routers would dial us through this peer.
+        let seen = seen.to_canonical();
+        if Some(seen) == link.connected.local_ip() || seen == link.remote_ip() {
+            return;
+        }
+        let port = port.filter(|_| !self.is_from_spare_port(link));
+        let event = Event::Observed(link.handle.peer, seen, port);
+        self.reports.events.push_back(event);
     }
 
     fn closed(&mut self, connection: ConnectionId, error: Option<String>, now: Instant) {
@@ -414,10 +440,11 @@ impl Connections {
         self.links.contains_key(&connection)
     }
 
-    /// All sessions, and all dials in progress or scheduled.
+    /// The sessions that are not on probation, and all dials in progress or scheduled.
     pub(crate) fn views(&self) -> impl Iterator<Item = ConnectionView> {
         self.links
             .values()
+            .filter(|link| link.probation.is_none())
             .map(view::of_session)
             .chain(view::of_candidates(&self.connector.dialer))
     }
@@ -490,10 +517,9 @@ impl Connections {
 
     /// Opens the session with an accepted peer. Each side then sends its own record.
     fn open_session(&mut self, connection: ConnectionId, who: &Introduction, now: Instant) {
-        let Some((pending, key)) = self.connector.promote(connection, who) else {
+        let Some((pending, key)) = self.connector.promote(connection, who, now) else {
             return;
         };
-        let path = pending.path;
         let local = pending.connected.local;
         let handle = SessionHandle {
             peer: who.name(),
@@ -518,16 +544,10 @@ impl Connections {
         self.connector.set_alone(false);
         self.compare_with_active(handle, who.path.replaces_broken, now);
 
-        // Ignore a report of our local address, which shows no NAT, and one of the peer's own
-        // address: if we advertised that, other routers would dial us through this peer.
-        let events = &mut self.reports.events;
-        if let Some(seen) = who.path.observed
-            && Some(seen) != path.local
-            && Some(seen) != path.observed
-        {
-            events.push_back(Event::Observed(handle.peer, seen));
+        if let Some(seen) = who.path.observed {
+            self.observed(connection, seen, who.path.observed_port);
         }
-        events.push_back(Event::Opened(handle, local));
+        self.reports.events.push_back(Event::Opened(handle, local));
         self.ping(connection, |liveness| liveness.measure(now));
         self.receive(connection, &[], now); // Process bytes buffered before the accept.
     }
@@ -597,6 +617,10 @@ impl Connections {
             return;
         }
 
+        if link.probation.is_some_and(|one| one.until <= now) {
+            link.probation = None;
+            link.returned = Some(now);
+        }
         self.choose_session(from.peer, now);
         for (held, who) in self.connector.held(from.peer) {
             self.clones.insert(from.peer, who.boot);
@@ -618,6 +642,7 @@ impl Connections {
         let deadlines = [
             link.deadline,
             link.frames.deadline(),
+            link.probation.map(|probation| probation.next_ping),
             Some(link.liveness.due()),
         ];
         let next = deadlines.into_iter().flatten().min();
@@ -629,6 +654,7 @@ impl Connections {
         while let Some(connection) = self.timers.take_due(now) {
             self.check_link(connection, now);
             self.check_frames(connection, now);
+            self.check_probation(connection, now);
             self.reschedule(connection);
         }
         self.connector.handle_timeout(&mut self.reports, now);
@@ -704,6 +730,11 @@ impl Connections {
         };
         let was_active = peer.connections.last() == Some(&connection);
         peer.connections.retain(|other| *other != connection);
+        if was_active {
+            // The best takes over, because a move to a worse one counts as a failure of the path.
+            peer.connections
+                .sort_by_key(|id| Reverse(self.links[id].rank()));
+        }
         let was_reported = peer.reported.is_some();
 
         let remaining = peer.connections.last();

@@ -10,25 +10,34 @@
 //! A candidate is one address. It has its own backoff and at most one dial in progress, and
 //! `window.rs` limits the total. While a peer has a session, only its cheaper addresses are dialled
 //! (`peers.rs`). `Cost`, in `addresses/cost.rs`, ranks the paths.
+//!
+//! No address is given up. That stays cheap between sites, because a repeated dial is only a probe
+//! ([`DialMode`]). The probes of two gateways also open their NATs for each other.
 
 mod backoff;
+mod damping;
+mod lookup;
 mod peers;
 mod window;
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use crate::addresses::Cost;
+use crate::addresses::{Cost, is_private};
 use crate::error::{ConnectionError, Refusal};
-use crate::event::ConnectionId;
+use crate::event::{ConnectionId, DialMode};
 use crate::identity::Entropy;
 use crate::peer::PeerName;
 use crate::target::{Target, TransportKind};
 use crate::timers::Timers;
 use backoff::{Backoff, Priority};
+use lookup::Lookup;
+pub(crate) use peers::Path;
 use window::Window;
 
+/// The longest time for which a better path is not tried, so that it is in use within ten minutes.
+const LONGEST_PAUSE: Duration = Duration::from_secs(8 * 60);
 /// Retry interval for a target that is this router itself: its DNS name may later resolve to
 /// another host.
 const OURSELVES_INTERVAL: Duration = Duration::from_secs(60);
@@ -54,6 +63,16 @@ impl Key {
         let (Self::Target(target) | Self::Peer(_, target)) = self;
         target
     }
+
+    fn is_quic(&self) -> bool {
+        self.target().transport() == TransportKind::Quic
+    }
+
+    /// Whether this is a discovered address on the internet.
+    fn is_public(&self) -> bool {
+        let address = self.target().address();
+        matches!(self, Self::Peer(..)) && address.is_some_and(|to| !is_private(to.ip()))
+    }
 }
 
 /// The dial state of one address.
@@ -66,9 +85,8 @@ pub(crate) struct Candidate {
     cost: Cost,
     /// Whether it has been dialled since this host's addresses last changed.
     was_dialled: bool,
-    /// Set after this path has lost frames: until when it is not dialled as a better path, and the
-    /// length of that ban, from which the next one grows.
-    avoided: Option<(Instant, Duration)>,
+    /// Whether the current or last dial is a probe.
+    is_probe: bool,
     /// The dial in progress.
     pub(crate) attempt: Option<ConnectionId>,
     /// Whether this router's credentials have changed since the last dial began.
@@ -109,6 +127,12 @@ impl Candidate {
             .any(|address| known.contains(&Some(address)))
     }
 
+    /// The IP address, unless this is a host name that has never answered.
+    fn ip(&self, key: &Key) -> Option<IpAddr> {
+        let address = key.target().address().or(self.address)?;
+        Some(address.ip().to_canonical())
+    }
+
     pub(crate) fn is_refused(&self) -> bool {
         self.error.as_ref().is_some_and(is_refusal)
     }
@@ -118,6 +142,13 @@ fn is_refusal(error: &ConnectionError) -> bool {
     matches!(error, ConnectionError::Secret | ConnectionError::Refused(_))
 }
 
+fn passes_only_probes(error: &ConnectionError) -> bool {
+    matches!(
+        error,
+        ConnectionError::PathTooSmall(_) | ConnectionError::OnlyProbesPass
+    )
+}
+
 /// The dial scheduler of one router.
 #[derive(Debug)]
 pub(crate) struct Dialer {
@@ -125,7 +156,7 @@ pub(crate) struct Dialer {
     candidates: BTreeMap<Key, Candidate>,
     /// The candidates waiting for their next dial, and when it is due.
     waiting: Timers<Key>,
-    /// The number of dials in progress.
+    /// The number of dials in progress, without probes, which would crowd the others out.
     attempts: usize,
     pub(crate) window: Window,
     /// Whether no dial may start, because the router is waiting for its join token.
@@ -133,6 +164,8 @@ pub(crate) struct Dialer {
     peers: BTreeMap<PeerName, peers::Peer>,
     /// Whether the router has yet to learn the address that its NAT gives it.
     pub(crate) seeks_own_address: bool,
+    /// `None` unless the host is behind NAT.
+    lookup: Option<Lookup>,
 }
 
 impl Dialer {
@@ -146,6 +179,7 @@ impl Dialer {
             is_paused: false,
             peers: BTreeMap::new(),
             seeks_own_address: false,
+            lookup: None,
         }
     }
 
@@ -220,8 +254,9 @@ impl Dialer {
 
     fn drop_key(&mut self, key: &Key) -> Option<ConnectionId> {
         self.waiting.set(key.clone(), None);
-        let attempt = self.candidates.remove(key)?.attempt;
-        self.attempts -= usize::from(attempt.is_some());
+        let attempt = self.candidates.get(key)?.attempt;
+        self.end_attempt(key);
+        self.candidates.remove(key);
         attempt
     }
 
@@ -242,7 +277,8 @@ impl Dialer {
         if self.is_paused || self.attempts >= self.window.size() {
             return None;
         }
-        self.waiting.next()
+        let lookup = self.lookup.as_ref().map(|lookup| lookup.due);
+        self.waiting.next().into_iter().chain(lookup).min()
     }
 
     /// When a candidate is dialled next.
@@ -251,8 +287,9 @@ impl Dialer {
     }
 
     /// Starts the most overdue dial, if any, and assigns it the connection ID `id`.
-    pub(crate) fn start_next(&mut self, id: ConnectionId, now: Instant) -> Option<(Key, Target)> {
+    pub(crate) fn start_next(&mut self, id: ConnectionId, now: Instant) -> Option<(Key, DialMode)> {
         self.due()?;
+        self.plan_lookup(now);
         let mut key = self.waiting.take_due(now)?;
         // The search for better paths leaves half of the window to the peers that have none.
         while self.session_cost(&key).is_some() && 2 * self.attempts >= self.window.size() {
@@ -260,14 +297,69 @@ impl Dialer {
             key = self.waiting.take_due(now)?;
         }
 
+        let mode = self.mode(&key, self.candidates.get(&key)?);
         let candidate = self.candidates.get_mut(&key)?;
-        let target = key.target().clone();
+        candidate.is_probe = mode != DialMode::Handshake;
         candidate.was_dialled = true;
         candidate.attempt = Some(id);
         candidate.has_stale_credentials = false;
         candidate.tried_since.get_or_insert(now);
-        self.attempts += 1;
-        Some((key, target))
+        self.attempts += usize::from(!candidate.is_probe);
+        Some((key, mode))
+    }
+
+    /// A handshake is risked on the first dial, and by a gateway without a link to any other site.
+    fn mode(&self, key: &Key, candidate: &Candidate) -> DialMode {
+        if !key.is_quic() {
+            return DialMode::Handshake;
+        }
+        let is_first = candidate.tried_since.is_none();
+        let is_expected = self.is_expected(key);
+        let mut sessions = self.peers.values().filter_map(peers::Peer::session);
+        let spares_no_cost = if is_expected {
+            is_first || !sessions.any(|path| path.is_cross_site)
+        } else {
+            is_first && candidate.cost != Cost::NAT
+        };
+        // Each spare port takes a mapping in the NAT. The address in use is dialled only for a
+        // lookup, which is about the router's own port.
+        let is_promising = is_first || is_expected || candidate.backoff.has_succeeded();
+        if spares_no_cost && self.session(key).is_none() {
+            DialMode::Handshake
+        } else if is_promising && !self.is_in_use(key) {
+            DialMode::Probe
+        } else {
+            DialMode::ProbeWithoutSparePort
+        }
+    }
+
+    /// Whether a candidate should answer. A gateway that was only discovered may never do so.
+    fn is_expected(&self, key: &Key) -> bool {
+        matches!(key, Key::Target(_)) || !key.is_quic() || self.is_last_used(key)
+    }
+
+    /// Decides how soon a candidate is dialled again after `error`.
+    fn priority(&self, key: &Key, candidate: &Candidate, error: &ConnectionError) -> Priority {
+        let is_target = matches!(key, Key::Target(_));
+        let is_needed = self.session(key).is_none() && self.is_expected(key);
+        let is_costly = candidate.is_probe && passes_only_probes(error);
+        if is_costly || (!is_needed && *error == ConnectionError::Secret) {
+            return Priority::Speculative;
+        }
+
+        // Target keys sort first, so this key is a target only if there are more than a few.
+        let beyond_few = self.candidates.keys().nth(FEW_TARGETS);
+        let has_few_targets = !matches!(beyond_few, Some(Key::Target(_)));
+        let opens_nat = key.is_quic() && (key.is_public() || candidate.cost == Cost::NAT);
+        if is_needed && is_target && has_few_targets && candidate.peer.is_some() {
+            Priority::Urgent
+        } else if is_needed && (!candidate.is_probe || is_refusal(error)) {
+            Priority::Normal
+        } else if is_needed || opens_nat || candidate.backoff.has_succeeded() {
+            Priority::Probe
+        } else {
+            Priority::Speculative
+        }
     }
 
     /// Records the address that a dial has connected to. The peer's name is known only after the
@@ -287,13 +379,16 @@ impl Dialer {
         entropy: &mut Entropy,
         now: Instant,
     ) -> bool {
-        // Target keys sort first, so this key is a target only if there are more than a few.
-        let beyond_few = self.candidates.keys().nth(FEW_TARGETS);
-        let has_few_targets = !matches!(beyond_few, Some(Key::Target(_)));
-        // QUIC leads to another site's gateway, which may never be reachable from here.
-        let is_quic = key.target().transport() == TransportKind::Quic;
-        let is_speculative =
-            self.session_cost(key).is_some() || (is_quic && !self.is_last_used(key));
+        let Some(candidate) = self.candidates.get(key) else {
+            return false;
+        };
+        let priority = self.priority(key, candidate, &error);
+        let has_session = self.session(key).is_some();
+        if let Some(lookup) = &mut self.lookup
+            && (passes_only_probes(&error) || is_refusal(&error))
+        {
+            lookup.answered(key, now);
+        }
         let Some(candidate) = self.end_attempt(key) else {
             return false;
         };
@@ -304,26 +399,19 @@ impl Dialer {
             return false;
         }
 
-        let priority = match key {
-            Key::Target(_) if has_few_targets && candidate.peer.is_some() => Priority::Urgent,
-            Key::Peer(..) if is_speculative => Priority::Speculative,
-            Key::Target(_) | Key::Peer(..) => Priority::Normal,
-        };
         let has_lasted = candidate
             .tried_since
             .is_some_and(|since| now >= since + REPORT_AFTER);
-        let is_expected = matches!(key, Key::Target(_)) && !candidate.is_vacant;
-        let is_reportable =
-            has_lasted && is_expected && candidate.reported.as_ref() != Some(&error);
+        let is_missed = matches!(key, Key::Target(_)) && !candidate.is_vacant && !has_session;
+        let is_reportable = has_lasted && is_missed && candidate.reported.as_ref() != Some(&error);
         if is_reportable {
             candidate.reported = Some(error.clone());
         }
         candidate.error = Some(error);
 
         let retry = now + candidate.backoff.next(priority, now, entropy);
-        let is_scheduled = self.schedule(key, retry);
-        // No retry means that the peer has a session by another path, so nothing is wrong.
-        is_reportable && is_scheduled
+        self.schedule(key, retry);
+        is_reportable
     }
 
     /// Schedules another dial, if it is needed, to a candidate whose connection was dropped in
@@ -336,7 +424,7 @@ impl Dialer {
         if candidate.cost == Cost::BROKEN {
             return;
         }
-        let delay = candidate.backoff.next(Priority::Speculative, now, entropy);
+        let delay = candidate.backoff.next(Priority::Probe, now, entropy);
         self.schedule(key, now + delay);
     }
 
@@ -388,7 +476,10 @@ impl Dialer {
     }
 
     /// Records that a dial succeeded and that the candidate is `peer`.
-    pub(crate) fn succeeded(&mut self, key: &Key, peer: PeerName, cost: Cost) {
+    pub(crate) fn succeeded(&mut self, key: &Key, peer: PeerName, cost: Cost, now: Instant) {
+        if let Some(lookup) = &mut self.lookup {
+            lookup.answered(key, now);
+        }
         if let Some(candidate) = self.end_attempt(key) {
             candidate.cost = cost;
             candidate.ourselves = false;
@@ -401,7 +492,7 @@ impl Dialer {
         let candidate = self.candidates.get_mut(key)?;
         if candidate.attempt.is_some() {
             candidate.attempt = None;
-            self.attempts -= 1;
+            self.attempts -= usize::from(!candidate.is_probe);
         }
         Some(candidate)
     }

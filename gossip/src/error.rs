@@ -15,6 +15,9 @@ pub enum ConnectionError {
     /// as an IP packet, in bytes.
     #[error("the gateway answers, but the path MTU is below the {0} bytes that QUIC needs")]
     PathTooSmall(u16),
+    /// A gateway has answered a probe, but the QUIC handshake has failed.
+    #[error("the gateway answers small UDP packets, but no QUIC handshake")]
+    OnlyProbesPass,
     /// The target needs QUIC, which only gateways speak.
     #[error("cannot dial over QUIC: this router is not a gateway")]
     NotGateway,

@@ -55,6 +55,18 @@ impl Connected {
     }
 }
 
+/// How a dial over QUIC begins. An unanswered handshake sends some 20 kB, over a link that may be
+/// metered, and an unanswered probe about 120 bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DialMode {
+    /// With the handshake, as over TCP.
+    Handshake,
+    /// With echo requests. The handshake follows once one is answered.
+    Probe,
+    /// Likewise, but only from the router's port.
+    ProbeWithoutSparePort,
+}
+
 /// An event from the I/O layer. Input for a connection that the mesh has closed is ignored.
 #[derive(Debug, Clone)]
 #[expect(missing_docs, reason = "each variant's doc comment covers its fields")]
@@ -101,6 +113,7 @@ pub enum Output {
     Dial {
         connection: ConnectionId,
         target: Target,
+        mode: DialMode,
     },
     /// Append these bytes to the connection's stream.
     Send {

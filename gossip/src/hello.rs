@@ -153,6 +153,8 @@ pub(crate) struct PathView {
     pub(crate) local: Option<IpAddr>,
     /// The address of the other end.
     pub(crate) observed: Option<IpAddr>,
+    /// The port of the other end, over QUIC.
+    pub(crate) observed_port: Option<u16>,
     pub(crate) cost: Cost,
     /// Whether this end has dialled because no frames pass on the path of the current session.
     pub(crate) replaces_broken: bool,

@@ -84,7 +84,7 @@ pub use cluster_id::{ClusterId, ClusterIdError};
 pub use connections::{ConnectionState, ConnectionView};
 pub use directory::MemberChange;
 pub use error::{ConnectionError, Party, Refusal};
-pub use event::{Connected, ConnectionId, Input, Output, WRITE_REPORT_BYTES};
+pub use event::{Connected, ConnectionId, DialMode, Input, Output, WRITE_REPORT_BYTES};
 pub use hello::HelloError;
 pub use identity::{Entropy, Identity, Psk};
 pub use keyring::{ClusterKey, Keyring, PublicKey};

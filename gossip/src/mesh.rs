@@ -272,7 +272,7 @@ impl Mesh {
                 Event::Message(from, message) => self.take_anti_entropy_message(from, message, now),
                 Event::Introduced(connection, who) => self.introduced(connection, *who, now),
                 Event::Opened(session, local) => self.opened(session, local, now),
-                Event::Observed(peer, address) => self.observed(peer, address, now),
+                Event::Observed(peer, address, port) => self.observed(peer, address, port, now),
                 Event::Revocation(decision) => self.take_decisions(&[*decision], Source::Peer),
                 Event::CalledClone(noise_key) => self.called_clone(&noise_key),
                 Event::NeedsResync(session) => self.resync(session, now),

@@ -85,10 +85,13 @@ impl OwnRecord {
             gateway: config.gateway,
             entries: RecordEntries::default(),
         };
-        let MeshAddresses { observed, .. } = saved.map(Record::mesh_addresses).unwrap_or_default();
-        let observations = Observations::restore(&observed);
+        let MeshAddresses {
+            observed, mapped, ..
+        } = saved.map(Record::mesh_addresses).unwrap_or_default();
+        let observations = Observations::restore(&observed, &mapped);
         let addresses = MeshAddresses {
             observed,
+            mapped,
             port: config.listen_port,
             ..MeshAddresses::of(config.addresses.clone())
         };
@@ -159,7 +162,13 @@ impl OwnRecord {
     }
 
     /// Advertises the address at which a peer sees this router, if a NAT has changed it.
-    pub(crate) fn observe(&mut self, peer: PeerName, address: IpAddr, now: Instant) {
+    pub(crate) fn observe(
+        &mut self,
+        peer: PeerName,
+        address: IpAddr,
+        port: Option<u16>,
+        now: Instant,
+    ) {
         let MeshAddresses { local, nics, .. } = self.record.mesh_addresses();
         let mut own = local
             .iter()
@@ -169,14 +178,18 @@ impl OwnRecord {
             return;
         }
 
-        self.observations.vote(peer, address);
-        let latest = self.observations.addresses();
-        self.edit_addresses(now, |MeshAddresses { observed, .. }| {
+        self.observations.vote(peer, address, port);
+        let observed = self.observations.addresses();
+        let mut mapped = self.observations.mapped();
+        mapped.retain(|socket| socket.port() != 0 && Some(socket.port()) != self.record.gateway);
+        self.edit_addresses(now, |addresses| {
             // A new order alone is not worth a message to every peer.
-            if latest.len() != observed.len()
-                || latest.iter().any(|address| !observed.contains(address))
+            if !is_same_set(&addresses.observed, &observed)
+                || !is_same_set(&addresses.mapped, &mapped)
             {
-                *observed = latest;
+                tracing::debug!(reporter = %peer, ?observed, ?mapped, "public addresses changed");
+                addresses.observed = observed;
+                addresses.mapped = mapped;
             }
         });
     }
@@ -314,6 +327,10 @@ impl OwnRecord {
     pub(crate) fn sent(&mut self, now: Instant) {
         self.published = Some(now);
     }
+}
+
+fn is_same_set<T: PartialEq>(one: &[T], two: &[T]) -> bool {
+    one.len() == two.len() && one.iter().all(|item| two.contains(item))
 }
 
 /// Truncates a name to its limit, at a character boundary.

@@ -29,7 +29,7 @@ use crate::mesh::{Mesh, MeshConfig};
 use crate::peer::{BootId, Incarnation, PeerName};
 use crate::target::{DEFAULT_PORT, Target};
 use network::{Event, Network};
-use underlay::{Medium, Route, Underlay};
+use underlay::{Medium, Route, TCP_PORTS, Underlay};
 
 /// The index of a node, in order of creation.
 pub type NodeId = usize;
@@ -97,7 +97,7 @@ pub struct Sim {
     underlay: Option<Underlay>,
     /// A node whose mesh is told this address for the far end of every connection, and so repeats
     /// it.
-    liar: Option<(NodeId, IpAddr)>,
+    liar: Option<(NodeId, SocketAddr)>,
     /// The event queue, ordered by time and then by insertion.
     events: BinaryHeap<Reverse<(Instant, u64, Event)>>,
     /// The number of events scheduled so far.
@@ -218,9 +218,11 @@ impl Sim {
         self.show_nics(node);
     }
 
-    /// Sets the networks of the nodes. A connection stalls if its route changes.
+    /// Sets the networks of the nodes. A connection stalls if its route changes, unless it is one
+    /// over QUIC and can migrate.
     pub fn set_underlay(&mut self, underlay: Underlay) {
         self.underlay = Some(underlay);
+        self.network.verified.clear();
         for node in 0..self.nodes.len() {
             self.show_nics(node);
         }
@@ -242,17 +244,22 @@ impl Sim {
         self.drain(node);
     }
 
-    fn route(&self, from: NodeId, address: SocketAddr) -> Option<Route> {
+    /// Returns where a dial ends: over QUIC if it has a `udp_port`, and otherwise over TCP.
+    fn route(&self, from: NodeId, udp_port: Option<u16>, address: SocketAddr) -> Option<Route> {
         if let Some(underlay) = &self.underlay {
-            return underlay
-                .route(from, address.ip())
-                .filter(|route| route.to < self.nodes.len());
+            let route = match udp_port {
+                Some(port) => underlay.udp_route(from, port, address)?,
+                None => underlay.route(from, address.ip())?,
+            };
+            let is_up = underlay.is_up([from, route.to], route.medium);
+            return (is_up && route.to < self.nodes.len()).then_some(route);
         }
         let local = [Self::address(from).ip(), address.ip()];
         Some(Route {
             to: self.at_address(address)?,
             local,
             remote: [local[1], local[0]],
+            ports: TCP_PORTS,
             medium: Medium::Lan,
         })
     }
@@ -443,7 +450,11 @@ impl Sim {
     fn drain(&mut self, node: NodeId) {
         while let Some(output) = self.nodes[node].mesh.as_mut().and_then(Mesh::poll_output) {
             match output {
-                Output::Dial { connection, target } => self.dial(node, connection, &target),
+                Output::Dial {
+                    connection,
+                    target,
+                    mode,
+                } => self.dial(node, connection, &target, mode),
                 Output::Send { connection, bytes } => self.send(node, connection, bytes),
                 Output::Close { connection } => {
                     if let Some((wire, end)) = self.network.find(node, connection) {

@@ -4,6 +4,8 @@
 //! are appended, never renumbered. Bincode is positional, so the bodies can never change, except
 //! for the introduction and the refusal, which can gain fields.
 
+use std::net::SocketAddr;
+
 use serde::{Deserialize, Serialize};
 
 use crate::cluster_entries::EntryBatch;
@@ -122,6 +124,8 @@ pub(crate) enum Message {
     /// All membership decisions that the sender has of this CA key. The receiver replies with those
     /// that are missing.
     Ledger(PublicKey, Vec<SignedDecision>),
+    /// Where the sender sees the receiver, after their QUIC connection has migrated.
+    Observed(#[serde(with = "enveloped")] SocketAddr),
 }
 
 impl Message {

@@ -311,7 +311,9 @@ impl World {
     fn transport_output(&mut self, host: HostId, output: weft_gossip::Output) {
         use weft_gossip::Output as Mesh;
         match output {
-            Mesh::Dial { connection, target } => {
+            Mesh::Dial {
+                connection, target, ..
+            } => {
                 if let (TransportKind::Quic, Some(address)) = (target.transport(), target.address())
                 {
                     return self.dial_quic(host, connection, address);

@@ -3,6 +3,7 @@
 //! Before a dial, the cost is an estimate from the peer's record. In the handshake, each side
 //! states the cost of its own end, and the higher one counts, so both rank their sessions alike.
 
+use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 
 use super::{MeshAddresses, Nic, link_of};
@@ -59,6 +60,21 @@ impl Cost {
     }
 }
 
+impl fmt::Display for Cost {
+    /// Names the kind of path.
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let name = match self.0 % 100 {
+            kind if kind >= Kind::Tunnel as u32 => "tunnel",
+            kind if kind >= Kind::Nat as u32 => "nat",
+            kind if kind >= Kind::PublicRoute as u32 => "public-route",
+            kind if kind >= Kind::PrivateRoute as u32 => "private-route",
+            kind if kind >= Kind::PrivateLan as u32 => "lan",
+            _ => "unranked",
+        };
+        formatter.write_str(name)
+    }
+}
+
 /// Whether the internet has no route to an address: RFC 1918, RFC 6598 and RFC 4193.
 pub fn is_private(address: IpAddr) -> bool {
     match address {
@@ -86,17 +102,13 @@ impl LocalNics {
     }
 
     /// Returns the addresses of a peer with their estimated costs.
-    pub(crate) fn rank(
-        &self,
-        peer: &MeshAddresses,
-        is_other_site: bool,
-    ) -> Vec<(SocketAddr, Cost)> {
+    pub(crate) fn rank(&self, peer: &MeshAddresses) -> Vec<(SocketAddr, Cost)> {
         let all = peer.all().into_iter();
-        all.map(|address| (address, self.estimate(address.ip(), peer, is_other_site)))
+        all.map(|address| (address, self.estimate(address.ip(), peer)))
             .collect()
     }
 
-    fn estimate(&self, address: IpAddr, peer: &MeshAddresses, is_other_site: bool) -> Cost {
+    fn estimate(&self, address: IpAddr, peer: &MeshAddresses) -> Cost {
         let theirs = link_of(&peer.nics, address);
         let ours = link_of(&self.all, address);
         // Hosts in different networks may have the same private address.
@@ -110,10 +122,7 @@ impl LocalNics {
         }
 
         let kind = kind(theirs, address, ours.is_some());
-        // Two sites rarely share their private networks, so assume a NAT between them. A lower
-        // estimate would cause futile dials for a better path, at some 20 kB each over QUIC.
-        let is_tunnel = matches!(kind, Kind::Tunnel | Kind::TunnelRoute);
-        if (is_other_site && !is_tunnel) || peer.observed.contains(&address) {
+        if peer.observed.contains(&address) {
             return Cost::NAT;
         }
         let is_trusted =
@@ -168,6 +177,6 @@ mod tests {
             "192.168.0.1:6783".parse().unwrap(),
             "10.9.0.2:40000".parse().ok(),
         );
-        assert!(local.rank(&peer, false)[0].1 < local.cost_of(&by_lan));
+        assert!(local.rank(&peer)[0].1 < local.cost_of(&by_lan));
     }
 }

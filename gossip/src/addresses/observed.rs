@@ -2,7 +2,7 @@
 //!
 //! Each peer has one vote. A liar can therefore add one address, and withdraw none of another peer.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use super::OBSERVED_LIMIT;
 use crate::peer::PeerName;
@@ -15,6 +15,8 @@ const VOTE_LIMIT: usize = 16;
 #[derive(Debug)]
 struct Vote {
     address: IpAddr,
+    /// The public port of the QUIC port, if it is known.
+    port: Option<u16>,
     /// `None` for an address that was restored from the previous run.
     voter: Option<PeerName>,
 }
@@ -26,9 +28,14 @@ pub(crate) struct Observations {
 }
 
 impl Observations {
-    pub(crate) fn restore(addresses: &[IpAddr]) -> Self {
-        let votes = addresses.iter().map(|&address| Vote {
+    pub(crate) fn restore(addresses: &[IpAddr], mapped: &[SocketAddr]) -> Self {
+        let plain = addresses.iter().map(|address| (*address, None));
+        let mapped = mapped
+            .iter()
+            .map(|socket| (socket.ip(), Some(socket.port())));
+        let votes = plain.chain(mapped).map(|(address, port)| Vote {
             address,
+            port,
             voter: None,
         });
         Self {
@@ -36,13 +43,26 @@ impl Observations {
         }
     }
 
-    pub(crate) fn vote(&mut self, peer: PeerName, address: IpAddr) {
+    pub(crate) fn vote(&mut self, peer: PeerName, address: IpAddr, port: Option<u16>) {
         if address.is_loopback() || address.is_unspecified() || address.is_multicast() {
             return;
         }
         let voter = Some(peer);
+        // A connection from a spare port says nothing about the QUIC port.
+        let earlier = self
+            .votes
+            .iter()
+            .find(|vote| vote.voter == voter && vote.address == address);
+        let port = port.or_else(|| earlier?.port);
         self.votes.retain(|vote| vote.voter != voter);
-        self.votes.insert(0, Vote { address, voter });
+        self.votes.insert(
+            0,
+            Vote {
+                address,
+                port,
+                voter,
+            },
+        );
         self.votes.truncate(VOTE_LIMIT);
         if self.is_confirmed() {
             // One peer alone must not withdraw the addresses of the previous run.
@@ -62,14 +82,24 @@ impl Observations {
 
     /// The distinct addresses to advertise, the latest first.
     pub(crate) fn addresses(&self) -> Vec<IpAddr> {
-        let mut addresses = Vec::new();
-        for Vote { address, .. } in &self.votes {
-            if addresses.len() < OBSERVED_LIMIT && !addresses.contains(address) {
-                addresses.push(*address);
-            }
-        }
-        addresses
+        first_distinct(self.votes.iter().map(|vote| vote.address))
     }
+
+    /// The distinct mappings of the QUIC port, the latest first.
+    pub(crate) fn mapped(&self) -> Vec<SocketAddr> {
+        let socket = |vote: &Vote| Some(SocketAddr::new(vote.address, vote.port?));
+        first_distinct(self.votes.iter().filter_map(socket))
+    }
+}
+
+fn first_distinct<T: PartialEq>(all: impl Iterator<Item = T>) -> Vec<T> {
+    let mut distinct = Vec::new();
+    for one in all {
+        if distinct.len() < OBSERVED_LIMIT && !distinct.contains(&one) {
+            distinct.push(one);
+        }
+    }
+    distinct
 }
 
 #[cfg(test)]
@@ -80,11 +110,19 @@ mod tests {
     fn a_liar_displaces_neither_a_vote_nor_a_saved_address() {
         let address = |last| IpAddr::from([203, 0, 113, last]);
         let [honest, liar] = [1, 2].map(PeerName::from_u64);
-        let mut observations = Observations::restore(&[address(1)]);
-        observations.vote(honest, address(2));
+        let mut observations = Observations::restore(&[address(1)], &[(address(1), 1).into()]);
+        observations.vote(honest, address(2), Some(2));
+        observations.vote(honest, address(2), None);
         for last in 3..=100 {
-            observations.vote(liar, address(last));
+            observations.vote(liar, address(last), Some(last.into()));
         }
         assert_eq!(observations.addresses(), [100, 2, 1].map(address));
+        assert!(
+            observations
+                .mapped()
+                .iter()
+                .map(SocketAddr::port)
+                .eq([100, 2, 1])
+        );
     }
 }

@@ -27,7 +27,7 @@ use crate::peer::PeerName;
 use crate::record::Record;
 use crate::schema::Schema;
 use crate::session::{Received, Role, Session, SessionConfig, SessionError};
-use crate::target::Target;
+use crate::target::{Target, TransportKind};
 use crate::timers::Timers;
 use crate::wire::Message;
 
@@ -125,10 +125,14 @@ impl Connector {
         }
 
         let site = &self.introduction().site;
-        let ranked = self.nics.rank(&addresses, record.site != *site).into_iter();
-        let targets: Vec<_> = ranked
+        let ranked = self.nics.rank(&addresses).into_iter();
+        let mut targets: Vec<_> = ranked
             .map(|(address, cost)| (Target::of_router(address, record.location(), site), cost))
             .collect();
+        if record.site != *site {
+            let mapped = addresses.mapped.into_iter().map(Target::quic);
+            targets.extend(mapped.map(|target| (target, Cost::NAT)));
+        }
         self.dialer
             .learn(record.name, &targets, restarted, &mut self.entropy, now);
         !targets.is_empty()
@@ -150,9 +154,11 @@ impl Connector {
         now: Instant,
     ) -> PendingConnection {
         let key = dial.as_ref().map(|dial| &dial.key);
+        let is_quic = connected.transport() == TransportKind::Quic;
         let path = PathView {
             local: connected.local_ip(),
             observed: Some(connected.remote.ip().to_canonical()),
+            observed_port: is_quic.then_some(connected.remote.port()),
             cost: if self.ranks_paths() {
                 self.nics.cost_of(&connected)
             } else {
@@ -199,12 +205,14 @@ impl Connector {
 
     /// Starts the dials that are due.
     pub(super) fn dial(&mut self, out: &mut Reports, now: Instant) {
-        while let Some((key, target)) = self.dialer.start_next(self.next_id, now) {
+        while let Some((key, mode)) = self.dialer.start_next(self.next_id, now) {
+            let target = key.target().clone();
             let id = self.new_connection(now + DIAL_TIMEOUT);
             self.dials.insert(id, Dial { key, since: now });
             out.output(Output::Dial {
                 connection: id,
                 target,
+                mode,
             });
         }
     }
@@ -356,6 +364,7 @@ impl Connector {
         &mut self,
         id: ConnectionId,
         who: &Introduction,
+        now: Instant,
     ) -> Option<(PendingConnection, Option<Key>)> {
         let mut pending = self.handshakes.remove(&id)?;
         let peer = who.name();
@@ -367,7 +376,7 @@ impl Connector {
             Some(key @ Key::Peer(wanted, _)) if *wanted != peer => self.dialer.address_moved(key),
             Some(key) => self
                 .dialer
-                .succeeded(key, peer, pending.path.cost_with(who.path)),
+                .succeeded(key, peer, pending.path.cost_with(who.path), now),
             None => self.limiter.leave(ip, id, true),
         }
         self.refusals.remove(ip);

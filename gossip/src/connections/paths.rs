@@ -4,24 +4,39 @@
 //! Both sides switch to the cheapest session, or among equals to the newest, once it has answered a
 //! ping. The peer with the lower name closes the others. A session stays open throughout, so
 //! neither side reports the other as lost.
+//!
+//! A session on a path that has failed before is first on *probation*: it must answer every ping
+//! for a while. So a flapping line gets no traffic.
 
 use std::cmp::Reverse;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use super::{Connections, Link, SessionHandle};
 use crate::addresses::Cost;
+use crate::dialer::Path;
 use crate::event::ConnectionId;
 use crate::peer::PeerName;
-use crate::target::Target;
+use crate::target::{Target, TransportKind};
 
-/// How long a session may answer while its path carries no frames. After that, the dialer avoids
-/// the path for a while. A path that has failed altogether loses its session before this timeout,
-/// and so may be used again as soon as it recovers.
+/// How long a session may answer while its path carries no frames.
 const FRAMES_TIMEOUT: Duration = Duration::from_secs(5);
+/// The same, just after traffic has returned to a path. Probation cannot show that frames pass, so
+/// each return to a path with a closed UDP port loses them until this has passed.
+const FRAMES_TIMEOUT_ON_RETURN: Duration = Duration::from_millis(500);
 
-/// The extra time that the active session gets to answer when a worse one opens.
-const ACTIVE_GRACE: Duration = Duration::from_secs(1);
+/// The extra time to answer for a session on probation, and for the active one when a worse opens.
+const PING_GRACE: Duration = Duration::from_secs(1);
+
+const PROBATION: Duration = Duration::from_secs(15);
+const PROBATION_PING_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Probation {
+    /// The first pong from this time on ends it.
+    pub(super) until: Instant,
+    pub(super) next_ping: Instant,
+}
 
 /// Whether frames pass on the path of a session. A firewall may open its TCP port, but not the UDP
 /// port.
@@ -45,15 +60,25 @@ impl Frames {
 }
 
 impl Link {
+    pub(super) fn is_quic_client(&self) -> bool {
+        self.key.is_some() && self.connected.transport() == TransportKind::Quic
+    }
+
+    pub(super) fn remote_ip(&self) -> IpAddr {
+        self.connected.remote.ip().to_canonical()
+    }
+
     fn has_same_path(&self, other: &Self) -> bool {
         let local_ip = |link: &Self| link.connected.local.map(|local| local.ip());
         self.connected.remote.ip() == other.connected.remote.ip()
             && local_ip(self) == local_ip(other)
     }
 
-    fn rank(&self) -> Cost {
+    pub(super) fn rank(&self) -> Cost {
         if self.frames == Frames::Broken {
             Cost::BROKEN
+        } else if self.probation.is_some() {
+            Cost::LAST_RESORT
         } else {
             self.cost
         }
@@ -69,6 +94,7 @@ impl Connections {
         replaces_broken: bool,
         now: Instant,
     ) {
+        self.begin_probation(new, now);
         let Some((active, link)) = self.link(new.peer).zip(self.links.get(&new.connection)) else {
             return;
         };
@@ -79,7 +105,39 @@ impl Connections {
             self.give_up_path(connection, now);
         } else if active.rank() < link.rank() && !active.liveness.is_suspect() {
             // The peer may have dialled a worse path because it has lost this one.
-            self.ping(connection, |liveness| liveness.verify(ACTIVE_GRACE, now));
+            self.ping(connection, |liveness| liveness.verify(PING_GRACE, now));
+        }
+    }
+
+    /// Puts a new session on probation, if it would draw traffic back to a path that has failed.
+    fn begin_probation(&mut self, new: SessionHandle, now: Instant) {
+        let established = self.link(new.peer).filter(|link| link.deadline.is_none());
+        let Some(active_rank) = established.map(Link::rank) else {
+            return;
+        };
+        let Some(link) = self.links.get_mut(&new.connection) else {
+            return;
+        };
+        let held_until = self.connector.dialer.held_until(new.peer, link.remote_ip());
+        if held_until.is_some() && link.cost < active_rank {
+            link.deadline = None; // The peer's record has come on the active session.
+            link.probation = Some(Probation {
+                until: now + PROBATION,
+                next_ping: now + PROBATION_PING_INTERVAL,
+            });
+        }
+    }
+
+    pub(super) fn check_probation(&mut self, connection: ConnectionId, now: Instant) {
+        let Some(link) = self.links.get_mut(&connection) else {
+            return;
+        };
+        let Some(probation) = link.probation.as_mut().filter(|one| one.next_ping <= now) else {
+            return;
+        };
+        probation.next_ping = now + PROBATION_PING_INTERVAL;
+        if !link.liveness.is_suspect() {
+            self.ping(connection, |liveness| liveness.verify(PING_GRACE, now));
         }
     }
 
@@ -116,30 +174,57 @@ impl Connections {
 
         // If both sides closed sessions, each could close the one that the other has chosen.
         if self.me < name {
+            let cost = self.links[best].cost;
             for other in others {
+                let link = &self.links[other];
+                if link.probation.is_some() && link.cost < cost {
+                    continue;
+                }
                 let reason = "replaced by another session with the same peer".into();
                 self.end(*other, &reason, now);
             }
         }
     }
 
-    /// Tells the dialer the address and the cost of the active session.
+    pub(super) fn is_from_spare_port(&self, link: &Link) -> bool {
+        let port = link.connected.local.map(|local| local.port());
+        link.is_quic_client() && port != self.connector.introduction().gateway
+    }
+
+    /// Tells the dialer the path of the active session.
     pub(super) fn follow_active(&mut self, peer: PeerName, now: Instant) {
+        // A session on probation takes over if there is no other that works.
+        if let Some(active) = self.session(peer)
+            && let Some(link) = self.links.get_mut(&active.connection)
+        {
+            link.probation = None;
+        }
+
         let Some(link) = self.link(peer) else { return };
-        let address = SocketAddr::new(link.connected.remote.ip().to_canonical(), link.dial_port);
-        let target = if link.handle.is_cross_site {
+        let address = SocketAddr::new(link.remote_ip(), link.dial_port);
+        // The source of an inbound connection can be dialled only if it is no spare port.
+        let source = Target::quic(link.connected.remote);
+        let target = if self.connector.dialer.is_listed(peer, &source) {
+            source
+        } else if link.handle.is_cross_site {
             Target::quic(address)
         } else {
             Target::tcp(address)
         };
-        let cost = link.rank();
+        let path = Path {
+            address: address.ip(),
+            cost: link.rank(),
+            boot: self.peers[&peer].boot,
+            is_cross_site: link.handle.is_cross_site,
+            is_from_spare_port: self.is_from_spare_port(link),
+        };
         let connector = &mut self.connector;
         if connector.discovery && address.port() != 0 {
             connector.dialer.set_last_used(peer, target);
         }
         connector
             .dialer
-            .peer_connected(peer, cost, &mut connector.entropy, now);
+            .peer_connected(peer, path, &mut connector.entropy, now);
     }
 
     /// Notes whether frames pass on the path of the active session.
@@ -168,7 +253,13 @@ impl Connections {
                 self.follow_active(peer, now);
             }
         } else if before == Frames::Pass {
-            link.frames = Frames::Lost(now + FRAMES_TIMEOUT + extra_timeout);
+            let has_just_returned = link.returned.is_some_and(|then| now < then + PROBATION);
+            let timeout = if has_just_returned {
+                FRAMES_TIMEOUT_ON_RETURN
+            } else {
+                FRAMES_TIMEOUT
+            };
+            link.frames = Frames::Lost(now + timeout + extra_timeout);
             self.reschedule(connection);
         }
     }
@@ -196,7 +287,6 @@ impl Connections {
         let peer = link.handle.peer;
         let active = self.session(peer);
         if active.is_some_and(|active| active.connection == connection) {
-            self.connector.dialer.avoid_last_used(peer, now);
             self.follow_active(peer, now);
         }
     }

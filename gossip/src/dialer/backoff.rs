@@ -12,8 +12,9 @@ const GROWTH: f64 = 1.5;
 const RECENT_LIMIT: Duration = Duration::from_secs(5);
 /// Maximum backoff for a peer that has not been connected recently and is not expected soon.
 const LIMIT: Duration = Duration::from_secs(60);
-/// Maximum backoff for a speculative dial that has never succeeded.
-const SPECULATIVE_LIMIT: Duration = Duration::from_secs(60 * 60);
+/// Maximum backoff between probes. Many NATs close a hole after 30 s. If both gateways keep theirs
+/// open, they need not dial at the same moment.
+const PROBE_LIMIT: Duration = Duration::from_secs(20);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// How much depends on a dial.
@@ -23,9 +24,9 @@ pub(super) enum Priority {
     /// itself, so after losing its state it finds the cluster only by being dialled.
     Urgent,
     Normal,
-    /// The dial is for a better path, or for a gateway that was only discovered. Most spokes of a
-    /// hub can never reach each other, and each attempt sends some 20 kB over a link that may be
-    /// metered.
+    /// The dial costs a few small packets, at an address that may answer at any moment.
+    Probe,
+    /// The dial has little hope, or fails only after costly packets.
     Speculative,
 }
 
@@ -52,8 +53,9 @@ impl Backoff {
             .is_some_and(|then| now.saturating_duration_since(then) < DAY);
         let limit = match (recent, priority) {
             (true, Priority::Urgent) => FIRST,
+            (_, Priority::Speculative) => super::LONGEST_PAUSE,
             (true, _) => RECENT_LIMIT,
-            (false, Priority::Speculative) if self.succeeded.is_none() => SPECULATIVE_LIMIT,
+            (false, Priority::Probe) => PROBE_LIMIT,
             (false, _) => LIMIT,
         };
         let wait = self
@@ -64,6 +66,11 @@ impl Backoff {
 
         let jitter = 0.75 + entropy.fraction() / 2.0;
         wait.mul_f64(jitter).min(limit)
+    }
+
+    /// Whether a session has ever existed, or was expected.
+    pub(super) fn has_succeeded(&self) -> bool {
+        self.succeeded.is_some()
     }
 
     /// Restarts from the initial delay.

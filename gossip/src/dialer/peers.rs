@@ -3,13 +3,15 @@
 //! Without a session, all are: first the one that was last in use, then the others by their cost.
 //! With a session, only the cheaper ones are, so that traffic returns to a path that has recovered.
 
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use super::damping::Damping;
 use super::{Candidate, Dialer, Key, STAGGER, backoff};
-use crate::addresses::{Cost, is_private};
+use crate::addresses::Cost;
 use crate::event::ConnectionId;
 use crate::identity::Entropy;
-use crate::peer::PeerName;
+use crate::peer::{BootId, PeerName};
 use crate::target::Target;
 
 /// Jitter for the first dial, so that routers that discover a peer together do not all dial it at
@@ -17,11 +19,17 @@ use crate::target::Target;
 pub(super) const SPREAD: Duration = Duration::from_millis(50);
 /// The router with the higher name dials this much later, so that simultaneous dials are rare.
 pub(super) const HIGHER_NAME_DELAY: Duration = Duration::from_millis(400);
-/// How long a broken path is avoided. Each return to a path that is still broken loses frames for
-/// some seconds, so the time grows quickly.
-const FIRST_AVOIDANCE: Duration = Duration::from_secs(60);
-const AVOIDANCE_GROWTH: u32 = 8;
-const LONGEST_AVOIDANCE: Duration = Duration::from_hours(24);
+
+/// The path of a peer's active session.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Path {
+    pub(crate) address: IpAddr,
+    pub(crate) cost: Cost,
+    pub(crate) boot: BootId,
+    pub(crate) is_cross_site: bool,
+    /// Whether this router has dialled from a spare port, whose NAT mapping is of no use to others.
+    pub(crate) is_from_spare_port: bool,
+}
 
 /// What the dialer knows of one peer.
 #[derive(Debug, Default)]
@@ -31,11 +39,61 @@ pub(super) struct Peer {
     /// The address of the current or last session. It stays a candidate even if the record does not
     /// list it, as with an address beyond a NAT.
     last_used: Option<Target>,
-    /// The cost of the current session.
-    session: Option<Cost>,
+    /// The path of the current or last session.
+    path: Option<Path>,
+    has_session: bool,
+    damping: Damping,
 }
 
 impl Peer {
+    pub(super) fn session(&self) -> Option<Path> {
+        self.path.filter(|_| self.has_session)
+    }
+
+    /// Whether a path through the NAT would help. A silent neighbour is most likely off.
+    pub(super) fn could_use_nat(&self) -> bool {
+        match self.path {
+            Some(path) if self.has_session => path.cost > Cost::NAT,
+            Some(path) => path.is_cross_site || path.cost >= Cost::NAT,
+            None => true,
+        }
+    }
+
+    /// Notes the path of the active session. If it is worse than the last, that one has failed.
+    /// Both routers see this, whichever has detected the failure.
+    fn take_path(&mut self, peer: PeerName, new: Path, now: Instant) {
+        let had_session = std::mem::replace(&mut self.has_session, true);
+        let old = self.path.replace(new);
+        let Some(old) = old.filter(|old| old.boot == new.boot) else {
+            self.damping = Damping::default();
+            let reason = "it has answered first";
+            tracing::debug!(%peer, address = %new.address, kind = %new.cost, reason, "path taken");
+            return;
+        };
+
+        if new.cost > old.cost {
+            let loses_only_frames = new.cost == Cost::BROKEN;
+            let hold_down = self.damping.fail(old.address, loses_only_frames, now);
+            let hold_down_secs = hold_down.as_secs();
+            let reason = if loses_only_frames {
+                "it carries no frames"
+            } else {
+                "its session has ended"
+            };
+            tracing::info!(%peer, address = %old.address, reason, hold_down_secs, "path failed");
+        }
+        if new.address != old.address {
+            let reason = if !had_session || new.cost > old.cost || old.cost == Cost::BROKEN {
+                "the previous path has failed"
+            } else if new.cost < old.cost {
+                "it is better than the previous path"
+            } else {
+                "it is as good as the previous path, and newer"
+            };
+            tracing::info!(%peer, address = %new.address, kind = %new.cost, reason, "path taken");
+        }
+    }
+
     /// The keys of the peer's candidates: the listed addresses, and the one last in use.
     fn keys(&self, name: PeerName) -> Vec<Key> {
         let unlisted = self
@@ -147,15 +205,18 @@ impl Dialer {
         }
     }
 
-    /// Records the cost of a peer's active session, inbound or outbound.
+    /// Records the path of a peer's active session, inbound or outbound.
     pub(crate) fn peer_connected(
         &mut self,
         peer: PeerName,
-        cost: Cost,
+        path: Path,
         entropy: &mut Entropy,
         now: Instant,
     ) {
-        self.peers.entry(peer).or_default().session = Some(cost);
+        self.peers
+            .entry(peer)
+            .or_default()
+            .take_path(peer, path, now);
         for key in self.candidates_of(peer) {
             let has_worked = matches!(key, Key::Target(_)) || self.is_last_used(&key);
             let Some(candidate) = self.candidates.get_mut(&key) else {
@@ -183,25 +244,17 @@ impl Dialer {
         now: Instant,
     ) {
         if let Some(known) = self.peers.get_mut(&peer) {
-            known.session = None;
+            known.has_session = false;
+        }
+        if let Some(lookup) = &mut self.lookup {
+            lookup.end_pause(now);
         }
         self.dial_in_order(peer, !has_timed_out, now + self.first_delay(peer, entropy));
     }
 
-    /// Keeps sessions from moving back to the address now in use, because it has lost frames. The
-    /// ban is temporary, and does not apply while the peer has no session.
-    pub(crate) fn avoid_last_used(&mut self, peer: PeerName, now: Instant) {
-        let Some(target) = self.last_used(peer).cloned() else {
-            return;
-        };
-        let Some(candidate) = self.candidates.get_mut(&Key::Peer(peer, target)) else {
-            return;
-        };
-        let time = candidate
-            .avoided
-            .map_or(FIRST_AVOIDANCE, |(_, last)| last * AVOIDANCE_GROWTH);
-        let time = time.min(LONGEST_AVOIDANCE);
-        candidate.avoided = Some((now + time, time));
+    /// The end of the last hold-down of a path; `None` unless the path has failed.
+    pub(crate) fn held_until(&self, peer: PeerName, address: IpAddr) -> Option<Instant> {
+        self.peers.get(&peer)?.damping.held_until(address)
     }
 
     /// Schedules staggered dials to a peer's addresses from `due` on, the cheapest first. The
@@ -237,35 +290,41 @@ impl Dialer {
             return Some(time);
         };
 
-        // The peer has a session, so only another of its own addresses can offer a better path.
         // An unranked session must stay on its network (`Connector::ranks_paths`).
-        if matches!(key, Key::Target(_)) || self.is_last_used(key) || session == Cost::UNRANKED {
+        if self.is_in_use(key) || session == Cost::UNRANKED {
             return None;
         }
 
         // A host that reaches all peers without its NAT would never hear of its public address. So
         // it dials each public address once, and the peer reports the source that it sees.
-        let is_public = key
-            .target()
-            .address()
-            .is_some_and(|to| to.is_ipv4() && !is_private(to.ip()));
         let shows_own_address =
-            self.seeks_own_address && is_public && session < Cost::NAT && !candidate.was_dialled;
-        let time = candidate.avoided.map_or(time, |(until, _)| until.max(time));
+            self.seeks_own_address && !candidate.was_dialled && self.can_show_own_address(key);
+        let path = candidate.peer.zip(candidate.ip(key));
+        let held_until = path.and_then(|(peer, address)| self.held_until(peer, address));
+        let time = held_until.map_or(time, |until| until.max(time));
         (candidate.cost < session || shows_own_address).then_some(time)
     }
 
-    /// Allows one more dial to each public address, from which this router learns its own. Call it
-    /// when the host's addresses have changed.
-    pub(crate) fn forget_dials(&mut self) {
-        for candidate in self.candidates.values_mut() {
-            candidate.was_dialled = false;
-        }
+    /// The path of the session with a candidate's peer; `None` without one.
+    pub(super) fn session(&self, key: &Key) -> Option<Path> {
+        self.peers.get(&self.candidates.get(key)?.peer?)?.session()
     }
 
-    /// The cost of the session with a candidate's peer; `None` without one.
     pub(crate) fn session_cost(&self, key: &Key) -> Option<Cost> {
-        self.peers.get(&self.candidates.get(key)?.peer?)?.session
+        Some(self.session(key)?.cost)
+    }
+
+    /// Whether the session with a candidate's peer has its IP address.
+    pub(super) fn is_in_use(&self, key: &Key) -> bool {
+        self.session(key)
+            .is_some_and(|path| self.candidates[key].ip(key) == Some(path.address))
+    }
+
+    /// Whether the record of a peer has this address.
+    pub(crate) fn is_listed(&self, peer: PeerName, target: &Target) -> bool {
+        self.peers
+            .get(&peer)
+            .is_some_and(|known| known.listed.contains(target))
     }
 
     pub(crate) fn last_used(&self, peer: PeerName) -> Option<&Target> {

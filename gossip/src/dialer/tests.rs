@@ -38,11 +38,23 @@ fn listed(host: u8) -> (Target, Cost) {
     (dial_target(host), Cost::NAT)
 }
 
+fn path() -> Path {
+    Path {
+        address: address(2).ip(),
+        cost: Cost::NAT,
+        boot: crate::BootId(1),
+        is_cross_site: true,
+        is_from_spare_port: false,
+    }
+}
+
 /// Starts the next dial, which must be due.
 fn dial(dialer: &mut Dialer, now: Instant) -> (Key, Target) {
-    dialer
+    let (key, _) = dialer
         .start_next(ConnectionId(1), now)
-        .expect("a dial is due")
+        .expect("a dial is due");
+    let target = key.target().clone();
+    (key, target)
 }
 
 /// Fails each dial immediately and returns the delays between them.
@@ -94,8 +106,8 @@ fn a_target_that_was_connected_today_is_dialled_every_second_and_a_discovered_pe
     let mut dialer = Dialer::new(lower());
     dialer.add_target(target(), start);
     let (key, _) = dial(&mut dialer, start);
-    dialer.succeeded(&key, higher(), Cost::NAT);
-    dialer.peer_connected(higher(), Cost::NAT, &mut entropy(), start);
+    dialer.succeeded(&key, higher(), Cost::NAT, start);
+    dialer.peer_connected(higher(), path(), &mut entropy(), start);
     assert_eq!(dialer.due(), None, "no dial while there is a session");
     dialer.peer_lost(higher(), false, &mut entropy(), start + SECOND);
     assert!(
@@ -107,7 +119,7 @@ fn a_target_that_was_connected_today_is_dialled_every_second_and_a_discovered_pe
     dialer.drop_target(&target());
     dialer.set_last_used(higher(), dial_target(2));
     dialer.learn(higher(), &[listed(2)], false, &mut entropy(), start);
-    dialer.peer_connected(higher(), Cost::NAT, &mut entropy(), start);
+    dialer.peer_connected(higher(), path(), &mut entropy(), start);
     dialer.peer_lost(higher(), false, &mut entropy(), start + SECOND);
     let waits = waits(&mut dialer, 16, start + SECOND);
     assert!(waits.iter().all(|wait| *wait <= 5 * SECOND) && waits[15] > 3 * SECOND);
@@ -148,25 +160,33 @@ fn adding_a_target_again_dials_it_now() {
     dialer.add_target(target(), now);
     assert_eq!(
         dialer.start_next(ConnectionId(1), now),
-        Some((Key::Target(target()), target()))
+        Some((Key::Target(target()), DialMode::Handshake))
     );
 }
 
 #[test]
-fn no_target_of_a_connected_peer_is_dialled() {
+fn a_target_of_a_connected_peer_is_dialled_only_if_it_is_cheaper() {
     let start = origin();
     let mut dialer = Dialer::new(lower());
     for target in [target(), "10.0.0.2".parse().unwrap()] {
         dialer.add_target(target, start);
         let (key, _) = dial(&mut dialer, start);
-        dialer.succeeded(&key, higher(), Cost::NAT);
-        dialer.peer_connected(higher(), Cost::NAT, &mut entropy(), start);
+        dialer.succeeded(&key, higher(), Cost::NAT, start);
+        dialer.peer_connected(higher(), path(), &mut entropy(), start);
     }
     assert_eq!(dialer.due(), None);
     dialer.peer_lost(higher(), false, &mut entropy(), start);
     assert!(dialer.due().is_some());
-    dialer.peer_connected(higher(), Cost::NAT, &mut entropy(), start);
+    dialer.peer_connected(higher(), path(), &mut entropy(), start);
     assert_eq!(dialer.due(), None, "the peer has dialled us");
+
+    let worse = Path {
+        address: address(3).ip(),
+        cost: Cost::LAST_RESORT,
+        ..path()
+    };
+    dialer.peer_connected(higher(), worse, &mut entropy(), start);
+    assert!(dialer.due_of(&Key::Target(target())).is_some());
 }
 
 #[test]
@@ -255,6 +275,7 @@ fn the_targets_of_a_departed_peer_are_vacant_until_a_successor_answers() {
         &Key::Target(dial_target(2)),
         PeerName::from_u64(77),
         Cost::NAT,
+        start,
     );
     assert_eq!(dialer.vacant_targets(), [target()]);
     dialer.forget_peer(higher(), &[dial_target(2)], start);
@@ -284,19 +305,33 @@ fn an_address_that_has_moved_to_another_router_is_dropped_and_the_next_is_tried(
 }
 
 #[test]
-fn a_gateway_that_never_answers_is_dialled_hourly_unless_it_is_a_target() {
+fn a_silent_gateway_is_only_probed_unless_it_is_the_target_of_a_site_that_is_cut_off() {
     let start = origin();
-    let gateway: Target = "quic://192.0.2.1".parse().unwrap();
-    let mut dialer = Dialer::new(lower());
-    dialer.learn(
-        higher(),
-        &[(gateway.clone(), Cost::NAT)],
-        false,
-        &mut entropy(),
-        start,
-    );
-    assert!((2700..=3600).contains(&waits(&mut dialer, 30, start)[29].as_secs()));
-    let mut dialer = Dialer::new(lower());
-    dialer.add_target(gateway, start);
-    assert!(waits(&mut dialer, 30, start)[29] <= 60 * SECOND);
+    let settle = |dialer: &mut Dialer| {
+        let longest = waits(dialer, 40, start).into_iter().max().unwrap();
+        let (_, mode) = dialer
+            .start_next(ConnectionId(1), dialer.due().unwrap())
+            .unwrap();
+        (longest.as_secs(), mode)
+    };
+    for (gateway, pause) in [("quic://192.0.2.1", 20), ("quic://10.0.0.1", 480)] {
+        let mut dialer = Dialer::new(lower());
+        let addresses = [(gateway.parse().unwrap(), Cost(1))];
+        dialer.learn(higher(), &addresses, false, &mut entropy(), start);
+        assert_eq!(
+            settle(&mut dialer),
+            (pause, DialMode::ProbeWithoutSparePort)
+        );
+    }
+    for (has_link, expected) in [
+        (false, (60, DialMode::Handshake)),
+        (true, (20, DialMode::Probe)),
+    ] {
+        let mut dialer = Dialer::new(lower());
+        dialer.add_target("quic://192.0.2.1".parse().unwrap(), start);
+        if has_link {
+            dialer.peer_connected(higher(), path(), &mut entropy(), start);
+        }
+        assert_eq!(settle(&mut dialer), expected);
+    }
 }

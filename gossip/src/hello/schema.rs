@@ -25,6 +25,7 @@ impl Schema for Introduction {
             is_alone: self.is_alone,
             local: self.path.local.to_wire(),
             observed: self.path.observed.to_wire(),
+            observed_port: self.path.observed_port.to_wire(),
             cost: self.path.cost.0,
             replaces_broken: self.path.replaces_broken,
         }
@@ -46,6 +47,7 @@ impl Schema for Introduction {
             path: PathView {
                 local: Schema::from_wire(wire.local)?,
                 observed: Schema::from_wire(wire.observed)?,
+                observed_port: Schema::from_wire(wire.observed_port)?,
                 cost: Cost(wire.cost),
                 replaces_broken: wire.replaces_broken,
             },

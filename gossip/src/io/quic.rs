@@ -19,6 +19,7 @@ mod tls;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
@@ -39,7 +40,7 @@ use super::supervisor::Supervised;
 use super::transport::Report;
 use crate::connections::source_key;
 use crate::error::ConnectionError;
-use crate::event::Connected;
+use crate::event::{Connected, DialMode};
 use crate::identity::Identity;
 use crate::target::Target;
 use handshakes::{Decision, Handshakes, LIMIT, Permit};
@@ -83,6 +84,7 @@ impl Quic {
         open_port: OpenPort,
         reports: Sender<Report>,
     ) -> io::Result<Self> {
+        let port = Arc::new(port);
         let local = port.local;
         let Configs { server, client } = Configs::new().map_err(io::Error::other)?;
         let transport = Arc::new(transport_config().map_err(io::Error::other)?);
@@ -98,11 +100,12 @@ impl Quic {
         let handle = runtime.handle().clone();
         let endpoint = {
             let _guard = handle.enter(); // quinn spawns the endpoint's tasks on the current runtime
-            endpoint(port, restartable(identity), Some(server))?
+            endpoint(Arc::clone(&port), restartable(identity), Some(server))?
         };
         let accepting = accept(endpoint.clone(), local.port(), reports);
         let dialer = QuicDialer {
             endpoint: endpoint.clone(),
+            port,
             client,
             local,
             open_port,
@@ -162,7 +165,7 @@ fn restartable(identity: &Identity) -> EndpointConfig {
 }
 
 fn endpoint(
-    port: Port,
+    port: Arc<Port>,
     mut config: EndpointConfig,
     server: Option<ServerConfig>,
 ) -> io::Result<Endpoint> {
@@ -170,7 +173,7 @@ fn endpoint(
         .max_udp_payload_size(LARGEST_DATAGRAM)
         .map_err(io::Error::other)?;
     config.grease_quic_bit(false); // Keep the fixed bit (0x40) set: `is_quic` demultiplexes on it.
-    Endpoint::new_with_abstract_socket(config, server, Arc::new(port), Arc::new(TokioRuntime))
+    Endpoint::new_with_abstract_socket(config, server, port, Arc::new(TokioRuntime))
 }
 
 fn transport_config() -> Result<TransportConfig, quinn::VarIntBoundsExceeded> {
@@ -194,6 +197,7 @@ fn transport_config() -> Result<TransportConfig, quinn::VarIntBoundsExceeded> {
 #[derive(Clone)]
 pub(super) struct QuicDialer {
     endpoint: Endpoint,
+    port: Arc<Port>,
     client: ClientConfig,
     pub(super) local: SocketAddr,
     open_port: OpenPort,
@@ -203,17 +207,56 @@ impl QuicDialer {
     pub(super) async fn dial(
         self,
         target: Target,
+        mode: DialMode,
         limit: Duration,
     ) -> Result<NewConnection, ConnectionError> {
-        try_addresses(&target, limit, |address| self.connect(address)).await
+        let has_spare = mode != DialMode::ProbeWithoutSparePort;
+        let is_answered = &AtomicBool::new(false);
+        let dialer = &self;
+        let connect = |address| async move {
+            let mut spare_after = SPARE_PORT_AFTER;
+            if mode != DialMode::Handshake {
+                spare_after = dialer.probe(address, has_spare).await.map_err(to_text)?;
+                is_answered.store(true, Ordering::Relaxed);
+            }
+            dialer
+                .connect(address, has_spare.then_some(spare_after))
+                .await
+        };
+        // This must end before the caller's timeout, which knows nothing of the probe.
+        let is_stuck = async {
+            sleep(limit.saturating_sub(INITIAL_RTT)).await;
+            is_answered.load(Ordering::Relaxed)
+        };
+        tokio::select! {
+            biased;
+            true = is_stuck => Err(ConnectionError::OnlyProbesPass),
+            result = try_addresses(&target, limit, connect) => result,
+        }
+    }
+
+    /// Waits for the answer to a probe. Returns the head start that the router's port then gets.
+    async fn probe(&self, address: SocketAddr, has_spare: bool) -> io::Result<Duration> {
+        tokio::select! {
+            result = echo::probe(&self.port, address) => result.map(|()| SPARE_PORT_AFTER),
+            Some(()) = self.probe_from_spare_port(address), if has_spare => Ok(INITIAL_RTT),
+        }
     }
 
     /// Dials from the router's port and, after a while, from a spare one. A failure of the spare
     /// port or of the diagnosis leaves the first attempt running.
-    async fn connect(&self, address: SocketAddr) -> Result<NewConnection, ConnectionError> {
+    async fn connect(
+        &self,
+        address: SocketAddr,
+        spare_after: Option<Duration>,
+    ) -> Result<NewConnection, ConnectionError> {
+        let from_spare_port = async {
+            sleep(spare_after?).await;
+            self.connect_from_spare_port(address).await.ok()
+        };
         tokio::select! {
             result = self.connect_from(&self.endpoint, address) => Ok(result?),
-            Ok(connection) = self.connect_from_spare_port(address) => Ok(connection),
+            Some(connection) = from_spare_port => Ok(connection),
             Some(error) = self.diagnose(address) => Err(error),
         }
     }
@@ -228,11 +271,16 @@ impl QuicDialer {
         is_too_small.then_some(ConnectionError::PathTooSmall(needs))
     }
 
+    async fn probe_from_spare_port(&self, address: SocketAddr) -> Option<()> {
+        sleep(echo::PROBE_INTERVAL / 2).await;
+        let local = source_towards(address, self.local.ip())?;
+        echo::probe_from_new_port(local, address).await.ok()
+    }
+
     async fn connect_from_spare_port(&self, address: SocketAddr) -> Result<NewConnection, String> {
-        sleep(SPARE_PORT_AFTER).await;
         let port = Port::spare(&self.open_port, address).map_err(to_text)?;
         // Random keys: only one endpoint may use those of `restartable`.
-        let spare = endpoint(port, EndpointConfig::default(), None).map_err(to_text)?;
+        let spare = endpoint(Arc::new(port), EndpointConfig::default(), None).map_err(to_text)?;
         self.connect_from(&spare, address).await
     }
 

@@ -28,7 +28,7 @@ use super::quic::{Quic, QuicConnection};
 use super::supervisor::supervise;
 use super::tcp;
 use crate::error::ConnectionError;
-use crate::event::{Connected, ConnectionId, Input, Output, WRITE_REPORT_BYTES};
+use crate::event::{Connected, ConnectionId, DialMode, Input, Output, WRITE_REPORT_BYTES};
 use crate::identity::Identity;
 use crate::target::{Target, TransportKind};
 
@@ -237,7 +237,11 @@ impl Transport {
     /// Executes a network command. Any other output is returned, for the application to handle.
     pub fn execute(&mut self, output: Output) -> Option<Output> {
         match output {
-            Output::Dial { connection, target } => self.dial(connection, target),
+            Output::Dial {
+                connection,
+                target,
+                mode,
+            } => self.dial(connection, target, mode),
             Output::Send { connection, bytes } => self.send(connection, bytes),
             Output::Close { connection } => self.close(connection),
             report @ (Output::Established { .. }
@@ -306,7 +310,7 @@ impl Transport {
         }
     }
 
-    fn dial(&mut self, connection: ConnectionId, target: Target) {
+    fn dial(&mut self, connection: ConnectionId, target: Target, mode: DialMode) {
         let reports = self.reporter.clone();
         let task = match (target.transport(), &self.quic) {
             (TransportKind::Tcp, _) => {
@@ -314,7 +318,7 @@ impl Transport {
                 tokio::spawn(dial(connection, dialling, reports))
             }
             (TransportKind::Quic, Some(quic)) => {
-                let dialling = quic.dialer.clone().dial(target, DIAL_TIMEOUT);
+                let dialling = quic.dialer.clone().dial(target, mode, DIAL_TIMEOUT);
                 quic.runtime.spawn(dial(connection, dialling, reports))
             }
             (TransportKind::Quic, None) => {

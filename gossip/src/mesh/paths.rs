@@ -34,8 +34,9 @@ impl Mesh {
 
         self.own.set_nics(&nics, now);
         connector.nics.all = nics;
-        connector.dialer.seeks_own_address = connector.nics.is_behind_nat();
-        connector.dialer.forget_dials();
+        connector
+            .dialer
+            .set_behind_nat(connector.nics.is_behind_nat(), now);
 
         // The cost of a peer's address depends on the local NICs, so rank them all again.
         // Treating the peers as restarted also resets their backoff.
@@ -177,8 +178,14 @@ impl Mesh {
     }
 
     /// Handles a peer's report of the address at which it sees this router.
-    pub(super) fn observed(&mut self, peer: PeerName, address: IpAddr, now: Instant) {
-        self.own.observe(peer, address, now);
+    pub(super) fn observed(
+        &mut self,
+        peer: PeerName,
+        address: IpAddr,
+        port: Option<u16>,
+        now: Instant,
+    ) {
+        self.own.observe(peer, address, port, now);
         if self.own.observations.is_confirmed() {
             self.connections.connector.dialer.seeks_own_address = false;
         }

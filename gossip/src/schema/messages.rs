@@ -41,6 +41,8 @@ pub struct Introduction {
     pub replaces_broken: bool,
     #[prost(bytes, optional, tag = "15")]
     pub local: Option<Vec<u8>>,
+    #[prost(uint32, optional, tag = "16")]
+    pub observed_port: Option<u32>,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -115,6 +117,8 @@ pub struct MeshAddresses {
     pub observed: Vec<Vec<u8>>,
     #[prost(uint32, tag = "4")]
     pub port: u32,
+    #[prost(bytes, repeated, tag = "5")]
+    pub mapped: Vec<Vec<u8>>,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]

@@ -4,11 +4,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use super::underlay::Route;
+use super::underlay::{Edge, Medium, Route, TCP_PORTS, Underlay};
 use super::{NodeId, Sim};
-use crate::event::{Connected, ConnectionId, Input, WRITE_REPORT_BYTES};
-use crate::target::DEFAULT_PORT;
-use crate::target::Target;
+use crate::event::{Connected, ConnectionId, DialMode, Input, WRITE_REPORT_BYTES};
+use crate::target::{DEFAULT_PORT, Target, TransportKind};
 
 /// The intervals between SYN retransmissions, and the final wait before the dial times out.
 const RESEND: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(2)];
@@ -17,6 +16,9 @@ const LAST_WAIT: Duration = Duration::from_secs(2);
 const RESEND_AT_LEAST: Duration = Duration::from_millis(200);
 /// How often in a row one segment can be lost.
 const LOSS_LIMIT: usize = 5;
+/// How long a NAT lets replies in after a host's last datagram.
+const FLOW_TIMEOUT: Duration = Duration::from_secs(30);
+const SPARE_PORT: u16 = 50_000;
 
 /// A scheduled network event.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -53,11 +55,26 @@ struct End {
 #[derive(Debug)]
 struct Wire([End; 2]);
 
+/// How a wire was dialled.
+#[derive(Debug, Clone, Copy)]
+struct Dial {
+    from: NodeId,
+    address: SocketAddr,
+    /// The source port of a QUIC connection. Without an underlay, all connections are TCP.
+    udp_port: Option<u16>,
+    mode: DialMode,
+}
+
 /// All connections and all cut paths.
 #[derive(Debug, Default)]
 pub(super) struct Network {
     wires: BTreeMap<u64, Wire>,
+    dials: BTreeMap<u64, Dial>,
     routes: BTreeMap<u64, Route>,
+    /// The wires whose route is known to exist in the current underlay.
+    pub(super) verified: BTreeSet<u64>,
+    /// When each node last sent from its QUIC port to an address.
+    flows: BTreeMap<(NodeId, SocketAddr), Instant>,
     by_connection: BTreeMap<(NodeId, ConnectionId), (u64, usize)>,
     cut: BTreeSet<(NodeId, NodeId)>,
     /// The ID of the latest wire. IDs count the dials.
@@ -106,7 +123,9 @@ impl Network {
         }
         if ends.iter().all(|end| end.connection.is_none()) {
             self.wires.remove(&id);
+            self.dials.remove(&id);
             self.routes.remove(&id);
+            self.verified.remove(&id);
         }
     }
 }
@@ -140,10 +159,23 @@ impl Sim {
         latency
     }
 
-    pub(super) fn dial(&mut self, node: NodeId, connection: ConnectionId, target: &Target) {
-        let route = target
-            .address()
-            .and_then(|address| self.route(node, address));
+    pub(super) fn dial(
+        &mut self,
+        node: NodeId,
+        connection: ConnectionId,
+        target: &Target,
+        mode: DialMode,
+    ) {
+        let is_quic = self.underlay.is_some() && target.transport() == TransportKind::Quic;
+        let dial = target.address().map(|address| Dial {
+            from: node,
+            address,
+            udp_port: is_quic.then_some(DEFAULT_PORT),
+            mode,
+        });
+        let route = dial.and_then(|dial| self.route(node, dial.udp_port, dial.address));
+        // Only an underlay can gain a route while the dial lasts.
+        let dial = dial.filter(|_| route.is_some() || self.underlay.is_some());
         let to = route.map(|route| route.to);
         let end = |node, connection| End {
             node,
@@ -160,33 +192,108 @@ impl Sim {
             .by_connection
             .insert((node, connection), (wire, 0));
         let latency = self.one_way(node, to.unwrap_or(node));
-        self.network.routes.extend(route.map(|route| (wire, route)));
+        self.network.dials.extend(dial.map(|dial| (wire, dial)));
         self.schedule(latency, Event::Arrive { wire, resent: 0 });
+    }
+
+    /// Returns the route of a dial, unless a NAT's filter stops it.
+    fn open_route(&self, dial: Dial) -> Option<Route> {
+        let route = self.route(dial.from, dial.udp_port, dial.address)?;
+        let Some(underlay) = &self.underlay else {
+            return Some(route);
+        };
+        let cloud = underlay.cloud(route.to);
+        if cloud.edge != Edge::Nat || route.remote[0] == route.local[1] {
+            return Some(route);
+        }
+        let is_admitted = self
+            .network
+            .flows
+            .iter()
+            .any(|(&(node, contacted), &sent)| {
+                node == route.to
+                    && self.now < sent + FLOW_TIMEOUT
+                    && cloud.nat.admits(contacted, route.seen_by(1))
+            });
+        is_admitted.then_some(route)
+    }
+
+    /// Notes that one end of a wire has sent a packet, which keeps its NAT open.
+    fn refresh_flow(&mut self, wire: u64, end: usize) {
+        let Some(dial) = self.network.dials.get(&wire) else {
+            return;
+        };
+        let flow = match (end, dial.udp_port, self.network.routes.get(&wire)) {
+            (0, Some(DEFAULT_PORT), _) => (dial.from, dial.address),
+            (1, Some(_), Some(route)) => (route.to, route.seen_by(1)),
+            _ => return,
+        };
+        let is_up = |underlay: &Underlay| underlay.is_up([flow.0; 2], Medium::Routed);
+        if self.underlay.as_ref().is_some_and(is_up) {
+            self.network.flows.insert(flow, self.now);
+        }
+    }
+
+    /// Finds the route for a packet of a dial. After the first, the spare port may win the race.
+    fn find_route(&mut self, wire: u64, resent: usize) -> Option<Route> {
+        self.refresh_flow(wire, 0);
+        let mut dial = *self.network.dials.get(&wire)?;
+        let spare = Dial {
+            udp_port: Some(SPARE_PORT),
+            ..dial
+        };
+        let has_spare =
+            dial.udp_port.is_some() && resent > 0 && dial.mode != DialMode::ProbeWithoutSparePort;
+        if has_spare && self.entropy.fraction() < 0.5 && self.open_route(spare).is_some() {
+            dial = spare;
+        }
+        let route = self.open_route(dial)?;
+        self.network.dials.insert(wire, dial);
+        self.network.routes.insert(wire, route);
+        self.network.wires.get_mut(&wire)?.0[1].node = route.to;
+        Some(route)
+    }
+
+    /// Lets a QUIC connection follow its client to another source address.
+    fn migrate(&mut self, wire: u64) -> Option<()> {
+        let dial = *self.network.dials.get(&wire)?;
+        if dial.udp_port.is_none() || self.network.verified.contains(&wire) {
+            return None;
+        }
+        let old = *self.network.routes.get(&wire)?;
+        let new = self
+            .open_route(dial)
+            .filter(|new| new.to == old.to && *new != old)?;
+        self.network.routes.insert(wire, new);
+        let input = Input::Migrated {
+            connection: self.network.wires.get(&wire)?.0[1].connection?,
+            remote: self.connected(wire, 1)?.remote,
+        };
+        self.act(new.to, |mesh, now| mesh.handle_input(input, now));
+        self.schedule(Duration::ZERO, Event::Deliver { wire, end: 0 });
+        Some(())
     }
 
     /// Returns what one end of a wire sees of it; `None` if the underlay has no such route any
     /// more.
-    fn connected(&self, wire: u64, end: usize) -> Option<Connected> {
-        const PORTS: [u16; 2] = [40_000, DEFAULT_PORT];
-        let (Wire(ends), route) = self
-            .network
-            .wires
-            .get(&wire)
-            .zip(self.network.routes.get(&wire))?;
-        let dialled = SocketAddr::new(route.remote[0], DEFAULT_PORT);
-        if self.route(ends[0].node, dialled) != Some(*route) {
-            return None;
+    fn connected(&mut self, wire: u64, end: usize) -> Option<Connected> {
+        let dial = *self.network.dials.get(&wire)?;
+        let route = *self.network.routes.get(&wire)?;
+        if !self.network.verified.contains(&wire) {
+            if self.route(dial.from, dial.udp_port, dial.address) != Some(route) {
+                return None;
+            }
+            self.network.verified.insert(wire);
         }
 
-        let lie = self
-            .liar
-            .filter(|(liar, _)| *liar == ends[end].node)
-            .map(|(_, address)| address);
-        let remote = SocketAddr::new(lie.unwrap_or(route.remote[end]), PORTS[1 - end]);
-        Some(Connected::tcp(
-            remote,
-            Some((route.local[end], PORTS[end]).into()),
-        ))
+        let node = [dial.from, route.to][end];
+        let lie = self.liar.filter(|(liar, _)| *liar == node);
+        let port = [dial.udp_port.unwrap_or(TCP_PORTS[1]), DEFAULT_PORT][end];
+        Some(Connected {
+            remote: lie.map_or(route.seen_by(end), |(_, address)| address),
+            local: Some((route.local[end], port).into()),
+            binding: dial.udp_port.map(|_| [0; 32]),
+        })
     }
 
     fn fail(&mut self, wire: u64, error: &str) {
@@ -207,6 +314,7 @@ impl Sim {
 
     /// Handles a SYN: the node's mesh accepts the connection, or it is refused.
     fn arrive(&mut self, id: u64, resent: usize) {
+        let route = self.find_route(id, resent);
         let Some(Wire([from, to])) = self.network.wires.get(&id) else {
             return;
         };
@@ -215,7 +323,7 @@ impl Sim {
         let now = self.now;
         let is_cut =
             self.network.cut.contains(&(from, to)) || self.network.cut.contains(&(to, from));
-        let Some(connected) = self.connected(id, 1).filter(|_| !is_cut) else {
+        let Some(connected) = self.connected(id, 1).filter(|_| route.is_some() && !is_cut) else {
             return match RESEND.get(resent) {
                 Some(wait) => self.schedule(
                     *wait,
@@ -257,6 +365,7 @@ impl Sim {
         if report {
             ends[end].unreported = 0;
         }
+        self.refresh_flow(id, end);
         self.put(id, 1 - end, Segment::Bytes(bytes));
         if report && let Some(mesh) = &mut self.nodes[node].mesh {
             let input = Input::Writable {
@@ -292,6 +401,9 @@ impl Sim {
 
     /// Delivers the items that have arrived at one end, unless the path to it is cut.
     fn deliver(&mut self, id: u64, end: usize) {
+        if end == 1 {
+            self.migrate(id);
+        }
         let Some(connected) = self.connected(id, end) else {
             return;
         };

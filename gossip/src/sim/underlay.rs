@@ -1,15 +1,22 @@
-//! The networks of ordinary hosts, drawn from a seed: clouds behind NAT, second LANs, a VPN and
-//! IPv6.
+//! The networks of ordinary hosts, drawn from a seed: clouds behind NAT, second LANs, private
+//! lines, a VPN and IPv6.
 //!
 //! This is the model for the simulator and for the tests on real hosts. It knows nothing of the
 //! mesh.
 
-use std::net::{IpAddr, Ipv6Addr};
+mod nat;
+
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use ipnet::IpNet;
 
 use super::NodeId;
 use crate::identity::Entropy;
+use crate::target::DEFAULT_PORT;
+pub use nat::{Dependence, Nat};
+
+/// The ports that the ends of a TCP connection see of each other.
+pub(super) const TCP_PORTS: [u16; 2] = [DEFAULT_PORT, 40_000];
 
 /// How a cloud is connected to the IPv4 internet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -20,7 +27,7 @@ pub enum Edge {
     OneToOne,
     /// 1:1 NAT, whose public addresses work from everywhere.
     Hairpin,
-    /// The hosts share one public address, which accepts no connection.
+    /// The hosts share one public address, which accepts no TCP connection.
     Nat,
 }
 
@@ -33,6 +40,10 @@ pub struct Cloud {
     pub range: u8,
     /// Whether the hosts also have global IPv6 addresses.
     pub has_ipv6: bool,
+    /// Whether the hosts are on the private line, which is routed between the clouds that have it.
+    pub has_line: bool,
+    /// What an [`Edge::Nat`] does with UDP.
+    pub nat: Nat,
 }
 
 /// A host.
@@ -53,6 +64,8 @@ pub struct Machine {
 pub enum Medium {
     /// A link that both hosts are on.
     Lan,
+    /// The private line.
+    Line,
     /// The internet.
     Routed,
     /// The VPN.
@@ -68,8 +81,17 @@ pub struct Route {
     pub local: [IpAddr; 2],
     /// The address that each end sees of the other.
     pub remote: [IpAddr; 2],
+    /// The port that each end sees of the other.
+    pub ports: [u16; 2],
     /// What it crosses.
     pub medium: Medium,
+}
+
+impl Route {
+    /// The address and port that one end sees of the other.
+    pub(super) fn seen_by(&self, end: usize) -> SocketAddr {
+        SocketAddr::new(self.remote[end], self.ports[end])
+    }
 }
 
 /// Hosts and their networks. Every host can dial the first at its [public address](Self::public).
@@ -81,6 +103,8 @@ pub struct Underlay {
     pub machines: Vec<Machine>,
     /// Whether each cloud is a site, in which every host is a gateway.
     pub has_sites: bool,
+    /// The networks that have failed, each with its cloud.
+    pub outages: Vec<(u8, Medium)>,
 }
 
 impl Underlay {
@@ -90,18 +114,32 @@ impl Underlay {
         let mut entropy = Entropy::seeded(seed);
         let mut below = |limit: u8| entropy.bytes::<1>()[0] % limit;
         let count = 2 + below(2);
+        // Two sites behind NAT would be rare otherwise.
+        let has_offices = count == 3 && below(2) == 0;
         let mut underlay = Self {
             clouds: Vec::new(),
             machines: Vec::new(),
-            has_sites: below(3) == 0,
+            has_sites: has_offices || below(3) == 0,
+            outages: Vec::new(),
         };
         for cloud in 0..count {
             // All hosts must be able to dial the first, so its cloud is never `Edge::Nat`.
-            let edge = EDGES[usize::from(below(if cloud == 0 { 3 } else { 4 }))];
+            let edge = match cloud {
+                0 => EDGES[usize::from(below(3))],
+                _ if has_offices => Edge::Nat,
+                _ => EDGES[usize::from(below(4))],
+            };
             underlay.clouds.push(Cloud {
                 edge,
                 range: below(2),
                 has_ipv6: below(3) == 0,
+                has_line: below(5) < 2,
+                nat: Nat {
+                    mapping: Dependence::ALL[usize::from(below(8).saturating_sub(5))],
+                    filtering: Dependence::ALL[usize::from(below(5).min(2))],
+                    preserves_port: below(3) == 0,
+                    ..Nat::default()
+                },
             });
         }
 
@@ -120,6 +158,36 @@ impl Underlay {
         underlay
     }
 
+    /// Three sites of one host: a public hub, and two offices whose NATs change ports.
+    pub fn offices() -> Self {
+        let cloud = |edge, range| Cloud {
+            edge,
+            range,
+            has_ipv6: false,
+            has_line: false,
+            nat: Nat {
+                filtering: Dependence::AddressAndPort,
+                ..Nat::default()
+            },
+        };
+        let machine = |cloud| Machine {
+            cloud,
+            number: 1,
+            has_second_nic: false,
+            has_vpn: false,
+        };
+        Self {
+            clouds: vec![
+                cloud(Edge::Public, 0),
+                cloud(Edge::Nat, 1),
+                cloud(Edge::Nat, 2),
+            ],
+            machines: (0..3).map(machine).collect(),
+            has_sites: true,
+            outages: Vec::new(),
+        }
+    }
+
     /// The cloud of a host.
     pub fn cloud(&self, node: NodeId) -> Cloud {
         self.clouds[usize::from(self.machines[node].cloud)]
@@ -135,11 +203,15 @@ impl Underlay {
     pub fn public(&self, node: NodeId) -> IpAddr {
         let Machine { cloud, number, .. } = self.machines[node];
         let is_shared = self.cloud(node).edge == Edge::Nat;
-        let host = if is_shared { 200 } else { number };
+        let host = if is_shared {
+            200 + self.cloud(node).nat.moves
+        } else {
+            number
+        };
         [198, 18, cloud, host].into()
     }
 
-    /// The addresses of a host, each with its interface: `eth0`, `eth1` or `vpn`.
+    /// The addresses of a host, each with its interface: `eth0`, `eth1`, `line` or `vpn`.
     pub fn addresses(&self, node: NodeId) -> Vec<(&'static str, IpNet)> {
         let Machine {
             cloud,
@@ -151,6 +223,8 @@ impl Underlay {
             edge,
             range,
             has_ipv6,
+            has_line,
+            ..
         } = self.cloud(node);
         let first = if edge == Edge::Public {
             self.public(node)
@@ -165,6 +239,10 @@ impl Underlay {
         if has_ipv6 {
             all.push(("eth0", IpNet::new_assert(six.into(), 64)));
         }
+        if has_line {
+            let address = [172, 16, cloud, number].into();
+            all.push(("line", IpNet::new_assert(address, 24)));
+        }
         if has_vpn {
             let address = [100, 64, cloud, number].into();
             all.push(("vpn", IpNet::new_assert(address, 16)));
@@ -172,7 +250,43 @@ impl Underlay {
         all
     }
 
-    /// Returns where a dial ends; `None` if nothing answers.
+    /// Whether a network works for two hosts.
+    pub(super) fn is_up(&self, nodes: [NodeId; 2], medium: Medium) -> bool {
+        !nodes
+            .iter()
+            .any(|node| self.outages.contains(&(self.machines[*node].cloud, medium)))
+    }
+
+    /// The source that the IPv4 internet sees of a host's datagrams from `port` to `remote`.
+    fn public_socket(&self, node: NodeId, mut port: u16, remote: SocketAddr) -> SocketAddr {
+        let Cloud { edge, nat, .. } = self.cloud(node);
+        if edge == Edge::Nat {
+            port = nat.public_port(self.machines[node].number, port, remote);
+        }
+        SocketAddr::new(self.public(node), port)
+    }
+
+    /// Returns where a datagram from `port` ends, if no outage and no NAT's filter stops it.
+    pub(super) fn udp_route(&self, from: NodeId, port: u16, address: SocketAddr) -> Option<Route> {
+        let source = self.public_socket(from, port, address);
+        if let Some(mut route) = self.route(from, address.ip()) {
+            let is_translated = route.remote[1] != route.local[0];
+            route.ports[1] = if is_translated { source.port() } else { port };
+            return (address.port() == DEFAULT_PORT).then_some(route);
+        }
+        let to = (0..self.machines.len())
+            .filter(|node| self.machines[*node].cloud != self.machines[from].cloud)
+            .find(|node| self.public_socket(*node, DEFAULT_PORT, source) == address)?;
+        Some(Route {
+            to,
+            local: [from, to].map(|node| self.addresses(node)[0].1.addr()),
+            remote: [address.ip(), source.ip()],
+            ports: [address.port(), source.port()],
+            medium: Medium::Routed,
+        })
+    }
+
+    /// Returns where a TCP dial ends, if no outage stops it; `None` if nothing answers.
     pub fn route(&self, from: NodeId, address: IpAddr) -> Option<Route> {
         let mut nodes = 0..self.machines.len();
         let is_near = |node: NodeId| self.machines[node].cloud == self.machines[from].cloud;
@@ -185,6 +299,7 @@ impl Underlay {
             to,
             local: [source.addr(), address],
             remote: [address, source.addr()],
+            ports: TCP_PORTS,
             medium,
         };
 
@@ -201,6 +316,12 @@ impl Underlay {
             return Some(without_nat(to, source, medium));
         }
 
+        if is_on_line(address) {
+            let (_, source) = own.iter().find(|(interface, _)| *interface == "line")?;
+            let to = nodes.find(|node| has_address(*node))?;
+            return Some(without_nat(to, *source, Medium::Line));
+        }
+
         if address.is_ipv6() {
             let (_, source) = own.iter().find(|(_, net)| net.addr().is_ipv6())?;
             let to = nodes.find(|node| has_address(*node))?;
@@ -215,6 +336,7 @@ impl Underlay {
             to,
             local,
             remote: [address, self.public(from)],
+            ports: TCP_PORTS,
             medium: Medium::Routed,
         })
     }
@@ -240,7 +362,13 @@ impl Underlay {
                 .filter(move |route| route.to == to)
                 .map(|route| route.medium)
         };
-        media(one, two).chain(media(two, one)).min()
+        let has_one_mapping = |node| {
+            let Cloud { edge, nat, .. } = self.cloud(node);
+            edge == Edge::Nat && nat.mapping == Dependence::None
+        };
+        let can_punch = self.has_sites && has_one_mapping(one) && has_one_mapping(two);
+        let punched = can_punch.then_some(Medium::Routed);
+        media(one, two).chain(media(two, one)).chain(punched).min()
     }
 
     /// The network over which a host reaches a peer that it sees at this address.
@@ -256,4 +384,8 @@ impl Underlay {
             .filter_map(|(one, two)| Some((one, two, self.best_medium(one, two)?)))
             .collect()
     }
+}
+
+fn is_on_line(address: IpAddr) -> bool {
+    matches!(address, IpAddr::V4(four) if four.octets().starts_with(&[172, 16]))
 }

@@ -1,4 +1,5 @@
-//! Echo requests, which tell a path whose MTU is too small for QUIC from a closed port.
+//! Echo requests, which probe a gateway cheaply, and tell a path whose MTU is too small for QUIC
+//! from a closed port.
 //!
 //! QUIC pads its first datagram to 1,200 bytes, so both look the same to it. A gateway returns an
 //! echo request at its own size, which tests both directions and amplifies nothing.
@@ -19,17 +20,61 @@ use ring::rand::SystemRandom;
 use tokio::net::UdpSocket;
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::port::LARGEST_DATAGRAM;
+use super::port::{LARGEST_DATAGRAM, Port};
 
 const REQUEST: [u8; 5] = [0xc0, 0x7a, 0x7a, 0x7a, 0x7a];
 const REPLY: [u8; 5] = [0xc1, 0x7a, 0x7a, 0x7a, 0x7a];
 const INTERVAL: Duration = Duration::from_millis(100);
 /// How many small replies without a large one are too many for random loss.
 const CONCLUSIVE: u8 = 10;
+/// Two requests fit into a dial, and leave time for the handshake.
+pub(super) const PROBE_INTERVAL: Duration = Duration::from_millis(3500);
+
+pub(super) type Nonce = [u8; 8];
+
+fn new_nonce() -> io::Result<Nonce> {
+    let random = ring::rand::generate(&SystemRandom::new()).map_err(|_| io::ErrorKind::Other)?;
+    Ok(random.expose())
+}
 
 /// Returns the reply to a datagram, if it is an echo request.
 pub(super) fn reply(datagram: &[u8]) -> Option<Vec<u8>> {
     Some([&REPLY, datagram.strip_prefix(&REQUEST)?].concat())
+}
+
+/// Returns the nonce of a datagram, if it is the reply to a probe.
+pub(super) fn answered_nonce(datagram: &[u8]) -> Option<Nonce> {
+    datagram.strip_prefix(&REPLY)?.try_into().ok()
+}
+
+/// Sends requests from the router's port until one is answered. The caller must apply a timeout.
+pub(super) async fn probe(port: &Port, remote: SocketAddr) -> io::Result<()> {
+    let nonce = new_nonce()?;
+    let request = [&REQUEST[..], &nonce].concat();
+    let mut replies = port.echo_replies.subscribe();
+    let mut ticks = interval(PROBE_INTERVAL);
+    loop {
+        tokio::select! {
+            _ = ticks.tick() => port.send(&request, None, remote)?,
+            reply = replies.recv() => if reply == Ok(nonce) {
+                return Ok(());
+            },
+        }
+    }
+}
+
+/// Sends one request from a new port, and waits for the reply. The caller must apply a timeout.
+pub(super) async fn probe_from_new_port(local: IpAddr, remote: SocketAddr) -> io::Result<()> {
+    let socket = UdpSocket::bind((local, 0)).await?;
+    let nonce = new_nonce()?;
+    let mut buffer = [&REQUEST[..], &nonce].concat();
+    socket.send_to(&buffer, remote).await?;
+    loop {
+        let (length, _) = socket.recv_from(&mut buffer).await?;
+        if answered_nonce(&buffer[..length]) == Some(nonce) {
+            return Ok(());
+        }
+    }
 }
 
 /// Whether small datagrams reach a gateway and return, while those of QUIC's size do not. It keeps
@@ -40,9 +85,7 @@ pub(super) fn reply(datagram: &[u8]) -> Option<Vec<u8>> {
 pub(super) async fn is_path_too_small(local: IpAddr, remote: SocketAddr) -> io::Result<bool> {
     let socket = UdpSocket::bind((local, 0)).await?;
     UdpSocketState::new((&socket).into())?; // Forbids fragmentation, as for QUIC.
-    let nonce: [u8; 8] = ring::rand::generate(&SystemRandom::new())
-        .map_err(|_| io::ErrorKind::Other)?
-        .expose();
+    let nonce = new_nonce()?;
     let [small, expected] = [REQUEST, REPLY].map(|kind| [&kind[..], &nonce].concat());
     let mut large = small.clone();
     large.resize(LARGEST_DATAGRAM.into(), 0);

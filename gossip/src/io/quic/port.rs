@@ -11,6 +11,7 @@ use std::task::{Context, Poll};
 
 use quinn::udp::{RecvMeta, Transmit, UdpSocketState};
 use quinn::{AsyncUdpSocket, UdpPoller};
+use tokio::sync::broadcast;
 use tokio::sync::mpsc::{self, Receiver, Sender};
 
 use super::echo;
@@ -22,6 +23,8 @@ pub(super) const LARGEST_DATAGRAM: u16 = 1200;
 /// Capacity of the inbox, in datagrams (2.4 MB). When it is full, datagrams are dropped and QUIC
 /// retransmits.
 const INBOX_CAPACITY: usize = 2048;
+/// How many echo replies wait for the probes. When more arrive, the oldest count as lost.
+const REPLY_CAPACITY: usize = 256;
 
 /// Whether a datagram is QUIC, which always sets the fixed bit (0x40) of its first byte (RFC 9000,
 /// section 17).
@@ -79,6 +82,7 @@ pub(crate) struct Port {
     pub(super) local: SocketAddr,
     sockets: Vec<Socket>,
     arrived: Mutex<Receiver<Datagram>>,
+    pub(super) echo_replies: broadcast::Sender<echo::Nonce>,
 }
 
 impl Port {
@@ -113,6 +117,23 @@ impl Port {
             local,
             sockets,
             arrived: Mutex::new(arrived),
+            echo_replies: broadcast::Sender::new(REPLY_CAPACITY),
+        })
+    }
+
+    /// Sends a datagram that is not quinn's.
+    pub(super) fn send(
+        &self,
+        contents: &[u8],
+        from: Option<IpAddr>,
+        to: SocketAddr,
+    ) -> io::Result<()> {
+        self.try_send(&Transmit {
+            destination: to,
+            ecn: None,
+            contents,
+            segment_size: None,
+            src_ip: from,
         })
     }
 }
@@ -158,15 +179,13 @@ impl AsyncUdpSocket for Port {
             return Poll::Pending;
         };
 
-        // Echo requests are answered here, and quinn never sees them.
-        if let Some(contents) = &echo::reply(&bytes) {
-            self.try_send(&Transmit {
-                destination: from,
-                ecn: None,
-                contents,
-                segment_size: None,
-                src_ip: to,
-            })?;
+        // Echo requests and replies end here, and quinn never sees them.
+        if let Some(nonce) = echo::answered_nonce(&bytes) {
+            let _ = self.echo_replies.send(nonce); // Fails if no probe is waiting.
+            return Poll::Ready(Ok(0));
+        }
+        if let Some(reply) = echo::reply(&bytes) {
+            self.send(&reply, to, from)?;
             return Poll::Ready(Ok(0));
         }
 

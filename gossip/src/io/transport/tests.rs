@@ -298,6 +298,7 @@ async fn a_peer_that_does_not_read_neither_blocks_us_nor_fills_the_memory() {
         .unwrap();
     let connection = ConnectionId(1);
     transport.execute(Output::Dial {
+        mode: DialMode::Handshake,
         connection,
         target: Target::tcp(listener.local_addr().unwrap()),
     });
@@ -334,6 +335,7 @@ async fn what_was_sent_before_a_close_still_arrives() {
         .unwrap();
     let connection = ConnectionId(1);
     transport.execute(Output::Dial {
+        mode: DialMode::Handshake,
         connection,
         target: Target::tcp(listener.local_addr().unwrap()),
     });
@@ -373,7 +375,11 @@ async fn a_failed_dial_reports_the_reason() {
         .enumerate()
     {
         let connection = ConnectionId(number as u64);
-        transport.execute(Output::Dial { connection, target });
+        transport.execute(Output::Dial {
+            mode: DialMode::Handshake,
+            connection,
+            target,
+        });
         let event = timeout(LIMIT, transport.next()).await.unwrap();
         let TransportEvent::Input(Input::DialFailed {
             connection: failed,

@@ -217,6 +217,10 @@ fn messages() -> Vec<(&'static str, Message)> {
             "ledger",
             Message::Ledger(*ca().signing_key(), decisions()[..1].to_vec()),
         ),
+        (
+            "observed",
+            Message::Observed(([192, 0, 2, 1], 40_000).into()),
+        ),
         ("ping", Message::Ping(300)),
         ("pong", Message::Pong(300)),
         (
@@ -249,8 +253,9 @@ fn messages() -> Vec<(&'static str, Message)> {
 
 #[test]
 fn the_messages_of_version_0_1_keep_their_meaning() {
-    let mut golden = Golden::parse(include_str!(
-        "../../../../tests/golden/0.1/entries/messages.txt"
+    let mut golden = Golden::parse(concat!(
+        include_str!("../../../../tests/golden/0.1/entries/messages.txt"),
+        include_str!("../../../../tests/golden/0.1/entries/observed.txt")
     ));
     for (name, message) in messages() {
         if let Some(fields) = golden.take(name, &[&message.encode()]) {

@@ -1,6 +1,8 @@
 //! The law of the full mesh: two routers of which one can dial the other get a direct path, over
 //! the best network, and keep it without any third host.
 
+mod histories;
+
 use super::*;
 use crate::ClusterKey;
 
@@ -21,27 +23,34 @@ fn join(sim: &mut Sim, underlay: &Underlay, node: NodeId) {
         1 => vec![(underlay.public(0), DEFAULT_PORT).into()],
         _ => sim.mesh(0).own_record().contacts(),
     };
+    let target = if underlay.site(node) == underlay.site(0) {
+        Target::tcp
+    } else {
+        Target::quic
+    };
     sim.act(node, |mesh, now| {
-        mesh.set_hints(&Vec::from_iter(hints.into_iter().map(Target::tcp)), now)
+        mesh.set_hints(&Vec::from_iter(hints.into_iter().map(target)), now)
     });
     sim.run_for(3 * SECOND);
 }
 
+/// The network of the session between two hosts.
+fn in_use(sim: &Sim, from: NodeId, to: NodeId) -> Option<Medium> {
+    let peer = sim.mesh(to).name();
+    let remote = sim.mesh(from).session_address(peer)?;
+    let medium = sim.underlay.as_ref()?.medium(from, remote.ip());
+    sim.mesh(from).has_session(peer).then_some(medium)
+}
+
 fn expect_paths(sim: &mut Sim, pairs: &[(NodeId, NodeId, Medium)], when: &str) {
     let underlay = sim.underlay.clone().unwrap();
-    let in_use = |sim: &Sim, from, to| {
-        let remote = sim.mesh(from).session_address(sim.name(to))?;
-        sim.mesh(from)
-            .has_session(sim.name(to))
-            .then(|| underlay.medium(from, remote.ip()))
-    };
     sim.run_for(LIMIT);
     for &(one, two, medium) in pairs {
         let found = [in_use(sim, one, two), in_use(sim, two, one)];
-        assert_eq!(
-            found,
-            [Some(medium); 2],
-            "{when}: hosts {one} and {two} of {underlay:?}"
+        // A NAT that filters little allows more than is promised.
+        assert!(
+            found.iter().all(|one| one.is_some_and(|one| one <= medium)),
+            "{when}: hosts {one} and {two} take {found:?}, not {medium:?}, in {underlay:?}"
         );
     }
 }
@@ -79,7 +88,10 @@ fn run(seed: u64) {
     let mut others = (0..count).filter(|node| ![one, two].contains(node));
     let liar = others.next().unwrap();
     for last in 1..=8 {
-        sim.liar = Some((liar, [198, 18, last % 3, last].into()));
+        // Every other lie has a true address, with a wrong port.
+        let address =
+            [underlay.public(one), [198, 18, last % 3, last].into()][usize::from(last % 2)];
+        sim.liar = Some((liar, (address, 1000 + u16::from(last)).into()));
         sim.restart(liar, true);
         sim.run_for(2 * SECOND);
     }

@@ -31,6 +31,7 @@ pub(super) fn dial_error(error: &ConnectionError) -> DialError {
         ConnectionError::Hello(HelloError::Magic)
         | ConnectionError::Closed
         | ConnectionError::Removed
+        | ConnectionError::OnlyProbesPass
         | ConnectionError::Other(_) => DialError::NoAnswer,
     }
 }
@@ -118,6 +119,7 @@ impl Network {
             | ConnectionError::Unresolved(_)
             | ConnectionError::Closed
             | ConnectionError::Removed
+            | ConnectionError::OnlyProbesPass
             | ConnectionError::Other(_) => return None,
         })
     }

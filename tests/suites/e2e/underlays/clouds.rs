@@ -3,26 +3,37 @@
 //!
 //! ```text
 //!  second LAN ── hosts ── LAN ── edge (NAT) ── internet ── edge ── LAN ── hosts
-//!                  └───────────────────────────── VPN ──────────────────────┘
+//!                  └────────────────────── VPN, private line ───────────────┘
 //! ```
+
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use rayon::iter::{IntoParallelIterator as _, ParallelIterator as _};
 use weft_api::Code;
-use weft_gossip::sim::underlay::{Cloud, Edge, Machine, Medium, Underlay};
+use weft_gossip::DEFAULT_PORT;
+use weft_gossip::sim::underlay::{Cloud, Dependence, Edge, Machine, Medium, Underlay};
 use weft_tests::host::attach_each;
 use weft_tests::traffic::wait_reaches;
-use weft_tests::{Container, Fabric, Host, problems, scenario};
+use weft_tests::{Container, Fabric, Host, deadline, kernel, problems, scenario};
 
 use super::{LIMIT, shell, wait_direct};
 
 /// The segments of the fabric. A cloud's LAN has its index.
 const SECOND_LANS: u8 = 10;
 const VPN: u8 = 20;
+const LINE: u8 = 21;
 const INTERNET: u8 = 30;
 
 /// Builds the router of a cloud. Like a real one, it drops in silence what it cannot deliver.
-fn edge(fabric: &Fabric, index: u8, Cloud { edge, range, .. }: Cloud) -> Result<Host> {
+/// Linux filters by address and port, whatever the model has drawn.
+fn edge(
+    fabric: &Fabric,
+    index: u8,
+    Cloud {
+        edge, range, nat, ..
+    }: Cloud,
+) -> Result<Host> {
     let router = fabric.host_on(&format!("edge{index}"), &[index, INTERNET])?;
     let public = format!("198.18.{index}");
     let lan = if edge == Edge::Public {
@@ -36,7 +47,20 @@ fn edge(fabric: &Fabric, index: u8, Cloud { edge, range, .. }: Cloud) -> Result<
         Edge::Public => [String::new(), String::new()],
         Edge::OneToOne => [format!("iifname eth{INTERNET} {inward};"), outward + ";"],
         Edge::Hairpin => [inward + ";", outward + ";"],
-        Edge::Nat => [String::new(), format!("snat to {public}.200 random;")],
+        Edge::Nat => {
+            let mut rules = String::new();
+            if nat.mapping == Dependence::None {
+                for number in (1..=5).chain(51..=55) {
+                    let port = nat.public_port(number, DEFAULT_PORT, ([0; 4], 0).into());
+                    let source = format!("ip saddr {lan}.{number} udp sport {DEFAULT_PORT}");
+                    rules += &format!("{source} snat to {public}.200:{port};");
+                }
+            }
+            [
+                String::new(),
+                format!("{rules} snat to {public}.200 random;"),
+            ]
+        }
     };
     let script = format!(
         "ip -4 address flush scope global
@@ -63,7 +87,7 @@ fn edge(fabric: &Fabric, index: u8, Cloud { edge, range, .. }: Cloud) -> Result<
 /// Gives a host the addresses that the model has for it, instead of those that it had.
 fn configure(host: &Host, underlay: &Underlay, node: usize) -> Result<()> {
     let cloud = underlay.machines[node].cloud;
-    for segment in [cloud, SECOND_LANS + cloud, VPN] {
+    for segment in [cloud, SECOND_LANS + cloud, VPN, LINE] {
         host.netns()
             .ip(&format!("address flush dev eth{segment} scope global"))?;
     }
@@ -71,10 +95,15 @@ fn configure(host: &Host, underlay: &Underlay, node: usize) -> Result<()> {
         let segment = match interface {
             "eth0" => cloud,
             "eth1" => SECOND_LANS + cloud,
+            "line" => LINE,
             _ => VPN,
         };
         host.netns()
             .ip(&format!("address add {address} dev eth{segment} nodad"))?;
+        if segment == LINE {
+            host.netns()
+                .ip(&format!("route add 172.16.0.0/16 dev eth{LINE}"))?;
+        }
         if segment == cloud {
             let gateway = address
                 .hosts()
@@ -91,7 +120,10 @@ fn configure(host: &Host, underlay: &Underlay, node: usize) -> Result<()> {
 fn build(fabric: &Fabric, underlay: &Underlay) -> Result<(Vec<Host>, Vec<Host>)> {
     let mut hosts = Vec::new();
     for (node, Machine { cloud, .. }) in underlay.machines.iter().enumerate() {
-        let host = fabric.host_on(&format!("host{node}"), &[*cloud, SECOND_LANS + cloud, VPN])?;
+        let host = fabric.host_on(
+            &format!("host{node}"),
+            &[*cloud, SECOND_LANS + cloud, VPN, LINE],
+        )?;
         host.netns().ip(&format!("link set eth{VPN} mtu 1280"))?;
         configure(&host, underlay, node)?;
         hosts.push(host);
@@ -179,23 +211,82 @@ fn hosts_that_can_dial_each_other_get_the_best_direct_path() -> Result<()> {
 }
 
 #[test]
+fn offices_whose_nats_change_ports_talk_directly_and_spend_little_on_a_dead_hub() -> Result<()> {
+    const SAMPLE: Duration = Duration::from_secs(20);
+    scenario(|fabric| {
+        let underlay = Underlay::offices();
+        let (mut hosts, edges) = build(fabric, &underlay)?;
+        set_up(&mut hosts, &underlay)?;
+        let containers = attach_each(fabric, &hosts)?;
+        check(&hosts, &containers, &underlay, &underlay.direct_pairs())?;
+
+        fabric.silence(&hosts[0])?;
+        deadline::pause(LIMIT); // Sleeve gives up within this time.
+        let chain = "chain c { type filter hook forward priority 0; }";
+        let rule = format!("ip daddr {} counter name hub", underlay.public(0));
+        let table = format!("table ip sent {{ counter hub {{}}; {chain}; }}");
+        kernel::nft(
+            edges[1].netns(),
+            &format!("{table}\nadd rule ip sent c {rule}\n"),
+        )?;
+        let start = deadline::now();
+        deadline::pause(SAMPLE);
+        let counter: serde_json::Value =
+            shell(&edges[1], "nft -j list counter ip sent hub")?.parse()?;
+        let bytes = counter["nftables"][1]["counter"]["bytes"].as_u64();
+        let daily = bytes.context("no counter")? * 86_400 / (deadline::now() - start).as_secs();
+        println!("{daily} bytes a day");
+        ensure!((1..10_000_000).contains(&daily), "{daily} bytes a day");
+        check(&hosts, &containers, &underlay, &[(1, 2, Medium::Routed)])?;
+
+        fabric.heal()?;
+        check(&hosts, &containers, &underlay, &underlay.direct_pairs())
+    })
+}
+
+#[test]
+fn traffic_between_sites_returns_to_a_private_line_and_the_log_says_why() -> Result<()> {
+    scenario(|fabric| {
+        let mut underlay = Underlay::offices();
+        underlay.machines.truncate(2);
+        for cloud in &mut underlay.clouds {
+            cloud.has_line = true;
+        }
+        let (mut hosts, _edges) = build(fabric, &underlay)?;
+        set_up(&mut hosts, &underlay)?;
+        let containers = attach_each(fabric, &hosts)?;
+        let takes = |medium| check(&hosts, &containers, &underlay, &[(0, 1, medium)]);
+        takes(Medium::Line)?;
+        let logged = hosts[1].log()?.len();
+
+        let chain = format!("type filter hook input priority 0; iif eth{LINE} drop;");
+        shell(
+            &hosts[0],
+            &format!("nft 'table ip fault {{ chain c {{ {chain} }}; }}'"),
+        )?;
+        takes(Medium::Routed)?;
+        shell(&hosts[0], "nft delete table ip fault")?;
+        takes(Medium::Line)?;
+
+        let log = hosts[1].log()?.split_off(logged);
+        for decision in [
+            "path failed",
+            "the previous path has failed",
+            "better than the previous path",
+        ] {
+            ensure!(log.matches(decision).count() == 1, "{decision}: {log}");
+        }
+        Ok(())
+    })
+}
+
+#[test]
 fn a_token_with_only_private_addresses_says_so_and_the_command_helps() -> Result<()> {
-    let cloud = |range| Cloud {
-        edge: Edge::OneToOne,
-        range,
-        has_ipv6: false,
-    };
-    let machine = |cloud| Machine {
-        cloud,
-        number: 1,
-        has_second_nic: false,
-        has_vpn: false,
-    };
-    let underlay = Underlay {
-        clouds: vec![cloud(0), cloud(1)],
-        machines: vec![machine(0), machine(1)],
-        has_sites: true,
-    };
+    let mut underlay = Underlay::offices();
+    underlay.machines.truncate(2);
+    for cloud in &mut underlay.clouds {
+        cloud.edge = Edge::OneToOne;
+    }
     scenario(|fabric| {
         let (mut hosts, _edges) = build(fabric, &underlay)?;
         hosts[0].init(&["--site=paris", "--gateway"])?;

@@ -106,6 +106,7 @@ async fn another_secret_is_refused_and_the_dialler_learns_why() {
 async fn connect(from: &mut Transport, to: &mut Transport) -> (ConnectionId, AcceptToken) {
     let near = ConnectionId(1);
     from.execute(Output::Dial {
+        mode: DialMode::Handshake,
         connection: near,
         target: Target::quic(to.quic_addr().unwrap()),
     });
@@ -219,6 +220,7 @@ async fn man_in_the_middle(mut transport: Transport, to: SocketAddr) {
             TransportEvent::Accepted { token, .. } => {
                 transport.adopt(token, inbound);
                 transport.execute(Output::Dial {
+                    mode: DialMode::Handshake,
                     connection: outbound,
                     target: Target::quic(to),
                 });
@@ -277,6 +279,7 @@ async fn idle_connections_do_not_lock_out_a_gateway() {
     let mut strangers = gateway_transport(LOOPBACK).await;
     // Nothing is sent, so the streams never begin.
     let dial = |number| Output::Dial {
+        mode: DialMode::Handshake,
         connection: ConnectionId(number),
         target: Target::quic(contact),
     };
@@ -311,6 +314,7 @@ async fn only_gateways_dial_over_quic() {
     let mut transport = Transport::bind(SocketAddr::new(LOOPBACK, 0)).await.unwrap();
     let connection = ConnectionId(1);
     transport.execute(Output::Dial {
+        mode: DialMode::Handshake,
         connection,
         target: "quic://far".parse().unwrap(),
     });
@@ -318,4 +322,25 @@ async fn only_gateways_dial_over_quic() {
         panic!("it fails")
     };
     assert_eq!(error, ConnectionError::NotGateway);
+}
+
+#[tokio::test(flavor = "current_thread")]
+async fn a_handshake_waits_for_the_answer_to_its_probe_and_fails_with_its_own_error() {
+    let mut transport = gateway_transport(LOOPBACK).await;
+    let far = UdpSocket::bind((LOOPBACK, 0)).await.unwrap();
+    transport.execute(Output::Dial {
+        connection: ConnectionId(1),
+        target: Target::quic(far.local_addr().unwrap()),
+        mode: DialMode::ProbeWithoutSparePort,
+    });
+    let mut buffer = [0; 1500];
+    let (length, from) = far.recv_from(&mut buffer).await.unwrap();
+    assert_eq!(length, 13);
+    buffer[0] |= 1; // Makes it a reply.
+    far.send_to(&buffer[..length], from).await.unwrap();
+
+    let TransportEvent::Input(Input::DialFailed { error, .. }) = transport.next().await else {
+        panic!("the dial fails")
+    };
+    assert_eq!(error, ConnectionError::OnlyProbesPass);
 }
