@@ -304,7 +304,6 @@ mod tests {
             host_veth: None,
             addresses: [address].into(),
             link_local: address,
-            ports: Vec::new(),
             is_docker: false,
             identity: crate::policy::permits::Identification::Final,
             since: weft_ipam::arbiter::Timestamp::default(),
