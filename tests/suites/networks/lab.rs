@@ -163,6 +163,7 @@ impl<'a> Lab<'a> {
         if self.nodes.len() == 1 && !self.network.settings.secret {
             Founding::OneHost.found_on(&self.nodes[&host.id].host)?;
         }
+        self.nodes[&host.id].shell(&node::no_forwarding("delete"))?;
         self.set_up(host.id)
     }
 
@@ -308,6 +309,9 @@ impl<'a> Lab<'a> {
         }
         self.launch(id)?;
         self.node(id).host.wait_ready()?;
+        if disruption == Disruption::Reinstall {
+            self.nodes[&id].shell(&node::no_forwarding("delete"))?;
+        }
         meanwhile(self)?;
         if disruption == Disruption::Reinstall {
             self.administer(&format!("peer remove --force {former}"))?;

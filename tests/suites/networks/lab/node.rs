@@ -23,6 +23,12 @@ pub(super) const LIMIT: Duration = Duration::from_secs(20);
 /// Keeps polling from starving the routers.
 const PAUSE: Duration = Duration::from_millis(200);
 
+/// A new disk has neither Weft nor the settings of a router. Returns the commands that `add` or
+/// `delete` the rules which keep such a host from forwarding until it has joined.
+pub(super) fn no_forwarding(verb: &str) -> String {
+    format!("for ip in -4 -6; do ip $ip rule {verb} priority 32000 not iif lo blackhole; done")
+}
+
 pub(crate) struct Node<'a> {
     fabric: &'a Fabric,
     spec: scenario::Host,
@@ -55,6 +61,9 @@ impl<'a> Node<'a> {
             "launch --guard --state-dir {} {arguments}",
             state.display()
         ))?;
+        if !state.exists() {
+            node.shell(&no_forwarding("add"))?;
+        }
 
         underlay.plug_in(spec, node.host.netns())?;
         if spec.docker {
