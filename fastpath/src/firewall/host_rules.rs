@@ -162,7 +162,7 @@ impl HostRules {
         let stays = found.is_some() && *self != Self::default();
         let wanted = (stays || self.has_port_rules()).then(|| ports::table(bridge, self));
         let summary = format!("{} ports with a spoof check", self.spoof_checks.len());
-        Table::plan_parts(wanted.as_ref(), found, PORTS, &summary)
+        Table::plan(wanted.as_ref(), found, PORTS, &summary)
     }
 
     /// Plans the `bridge` or the `inet` table for the secondary interfaces of containers.
