@@ -260,9 +260,9 @@ impl World {
 
     fn peer_wants(&mut self, output: Wants) {
         match output {
-            Wants::Dial { connection, target }
-                if target == Target::tcp(address(1)) && self.wire.is_none() =>
-            {
+            Wants::Dial {
+                connection, target, ..
+            } if target == Target::tcp(address(1)) && self.wire.is_none() => {
                 let remote = SocketAddr::from(([10, 0, 0, 2], 40_000));
                 let inbound = Connected::tcp(remote, Some(address(1)));
                 let Some(ours) = self.node.accept(inbound, self.now) else {
