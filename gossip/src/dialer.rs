@@ -308,16 +308,18 @@ impl Dialer {
         Some((key, mode))
     }
 
-    /// A handshake is risked on the first dial, and by a gateway without a link to any other site.
+    /// A handshake is risked on the first dial, and by a gateway that seeks its first link.
     fn mode(&self, key: &Key, candidate: &Candidate) -> DialMode {
         if !key.is_quic() {
             return DialMode::Handshake;
         }
         let is_first = candidate.tried_since.is_none();
         let is_expected = self.is_expected(key);
-        let mut sessions = self.peers.values().filter_map(peers::Peer::session);
+        if !is_first && self.awaits_line(key, candidate) {
+            return DialMode::FastProbe;
+        }
         let spares_no_cost = if is_expected {
-            is_first || !sessions.any(|path| path.is_cross_site)
+            is_first || self.is_cut_off()
         } else {
             is_first && candidate.cost != Cost::NAT
         };
@@ -331,6 +333,18 @@ impl Dialer {
         } else {
             DialMode::ProbeWithoutSparePort
         }
+    }
+
+    /// Whether this router has no link to another site.
+    fn is_cut_off(&self) -> bool {
+        let mut sessions = self.peers.values().filter_map(peers::Peer::session);
+        !sessions.any(|path| path.is_cross_site)
+    }
+
+    /// Whether this gateway has lost all its links, and the candidate was one of them.
+    fn awaits_line(&self, key: &Key, candidate: &Candidate) -> bool {
+        let was_link = key.is_quic() && self.is_expected(key) && candidate.backoff.has_succeeded();
+        was_link && self.session(key).is_none() && self.is_cut_off()
     }
 
     /// Whether a candidate should answer. A gateway that was only discovered may never do so.
@@ -351,7 +365,9 @@ impl Dialer {
         let beyond_few = self.candidates.keys().nth(FEW_TARGETS);
         let has_few_targets = !matches!(beyond_few, Some(Key::Target(_)));
         let opens_nat = key.is_quic() && (key.is_public() || candidate.cost == Cost::NAT);
-        if is_needed && is_target && has_few_targets && candidate.peer.is_some() {
+        let is_main_target = is_needed && is_target && has_few_targets && candidate.peer.is_some();
+        let is_silent = matches!(error, ConnectionError::Other(_));
+        if is_main_target || (is_silent && self.awaits_line(key, candidate)) {
             Priority::Urgent
         } else if is_needed && (!candidate.is_probe || is_refusal(error)) {
             Priority::Normal

@@ -65,6 +65,8 @@ pub enum DialMode {
     Probe,
     /// Likewise, but only from the router's port.
     ProbeWithoutSparePort,
+    /// As `Probe`, but with frequent requests, so that a line is used as soon as it returns.
+    FastProbe,
 }
 
 /// An event from the I/O layer. Input for a connection that the mesh has closed is ignored.

@@ -21,7 +21,8 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Priority {
     /// The dial is for one of this router's few configured targets. That host often has no targets
-    /// itself, so after losing its state it finds the cluster only by being dialled.
+    /// itself, so after losing its state it finds the cluster only by being dialled. Or it is a
+    /// probe from a gateway that has lost all its links.
     Urgent,
     Normal,
     /// The dial costs a few small packets, at an address that may answer at any moment.

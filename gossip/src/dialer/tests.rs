@@ -335,3 +335,21 @@ fn a_silent_gateway_is_only_probed_unless_it_is_the_target_of_a_site_that_is_cut
         assert_eq!(settle(&mut dialer), expected);
     }
 }
+
+#[test]
+fn a_gateway_that_has_lost_all_links_probes_them_without_backoff() {
+    let start = origin();
+    let mut dialer = Dialer::new(lower());
+    dialer.add_target("quic://192.0.2.1".parse().unwrap(), start);
+    let (key, _) = dial(&mut dialer, start);
+    dialer.succeeded(&key, higher(), Cost::NAT, start);
+    dialer.peer_connected(higher(), path(), &mut entropy(), start);
+    dialer.peer_lost(higher(), true, &mut entropy(), start);
+    assert!(
+        waits(&mut dialer, 20, start)
+            .iter()
+            .all(|wait| *wait <= SECOND)
+    );
+    let next = dialer.start_next(ConnectionId(1), dialer.due().unwrap());
+    assert_eq!(next, Some((key, DialMode::FastProbe)));
+}

@@ -216,7 +216,7 @@ impl QuicDialer {
         let connect = |address| async move {
             let mut spare_after = SPARE_PORT_AFTER;
             if mode != DialMode::Handshake {
-                spare_after = dialer.probe(address, has_spare).await.map_err(to_text)?;
+                spare_after = dialer.probe(address, mode).await.map_err(to_text)?;
                 is_answered.store(true, Ordering::Relaxed);
             }
             dialer
@@ -236,9 +236,15 @@ impl QuicDialer {
     }
 
     /// Waits for the answer to a probe. Returns the head start that the router's port then gets.
-    async fn probe(&self, address: SocketAddr, has_spare: bool) -> io::Result<Duration> {
+    async fn probe(&self, address: SocketAddr, mode: DialMode) -> io::Result<Duration> {
+        let has_spare = mode != DialMode::ProbeWithoutSparePort;
+        let period = if mode == DialMode::FastProbe {
+            echo::FAST_PROBE_INTERVAL
+        } else {
+            echo::PROBE_INTERVAL
+        };
         tokio::select! {
-            result = echo::probe(&self.port, address) => result.map(|()| SPARE_PORT_AFTER),
+            result = echo::probe(&self.port, address, period) => result.map(|()| SPARE_PORT_AFTER),
             Some(()) = self.probe_from_spare_port(address), if has_spare => Ok(INITIAL_RTT),
         }
     }

@@ -29,6 +29,7 @@ const INTERVAL: Duration = Duration::from_millis(100);
 const CONCLUSIVE: u8 = 10;
 /// Two requests fit into a dial, and leave time for the handshake.
 pub(super) const PROBE_INTERVAL: Duration = Duration::from_millis(3500);
+pub(super) const FAST_PROBE_INTERVAL: Duration = Duration::from_millis(400);
 
 pub(super) type Nonce = [u8; 8];
 
@@ -48,11 +49,11 @@ pub(super) fn answered_nonce(datagram: &[u8]) -> Option<Nonce> {
 }
 
 /// Sends requests from the router's port until one is answered. The caller must apply a timeout.
-pub(super) async fn probe(port: &Port, remote: SocketAddr) -> io::Result<()> {
+pub(super) async fn probe(port: &Port, remote: SocketAddr, period: Duration) -> io::Result<()> {
     let nonce = new_nonce()?;
     let request = [&REQUEST[..], &nonce].concat();
     let mut replies = port.echo_replies.subscribe();
-    let mut ticks = interval(PROBE_INTERVAL);
+    let mut ticks = interval(period);
     loop {
         tokio::select! {
             _ = ticks.tick() => port.send(&request, None, remote)?,
