@@ -576,7 +576,8 @@ fn a_first_set_up_refuses_a_dns_server_on_all_addresses() -> Result<()> {
         weft(machine, "uninstall --yes", "", 0)?;
 
         drop(server);
-        let _stub = bind("127.0.0.53:53")?;
+        // A child that another test has just forked may still share the socket.
+        let _stub = deadline::until("the port is free", SOON, || bind("127.0.0.53:53").map(Some))?;
         weft(machine, "init", "", 0).map(drop)
     })
 }
