@@ -175,9 +175,10 @@ fn a_router_with_too_little_memory_ends_at_once_and_says_so_or_serves() -> Resul
             // If the dynamic loader fails, the router cannot print a message of its own.
             let silent = last.is_empty() && code != 139;
             ensure!(code != 0 && !silent, "with {limit}: exit {code}, {words}");
-            // The standard library panics when it cannot allocate a new thread.
+            // The standard library and tokio panic when they cannot allocate a new thread.
             let refused_threads = words
                 .matches("failed to allocate an alternative stack")
+                .chain(words.matches("OS can't spawn worker thread"))
                 .count();
             ensure!(
                 words.matches("panicked").count() == refused_threads,
