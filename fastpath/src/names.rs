@@ -28,6 +28,9 @@ use std::str::FromStr;
 use crate::error::Error;
 use crate::uplink::{Underlay, UplinkPort};
 
+/// The bridge through which Docker gives our containers published ports and external access.
+pub(crate) const GATEWAY_BRIDGE: &str = "docker_gwbridge";
+
 /// The link group of our interfaces: `weft` in ASCII.
 pub const GROUP: u32 = u32::from_be_bytes(*b"weft");
 

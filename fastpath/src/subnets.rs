@@ -26,10 +26,9 @@ use ipnet::IpNet;
 use weft_nftables::Flow;
 
 use crate::MacAddr;
-use crate::names::{BridgeName, stable_hash};
+use crate::names::{BridgeName, GATEWAY_BRIDGE, stable_hash};
 use crate::nat::{HostPort, Protocol};
 use crate::pipeline::{ANNOUNCER_LABELS, route_marks_of};
-use crate::policy::secondary::GATEWAY_BRIDGE;
 use routing::HostRouting;
 
 /// The low bits of a packet mark number its next hop: `HERE` for this host's own subnets, `NOWHERE`

@@ -24,10 +24,9 @@ use weft_nftables::field::{IIFNAME, OIFNAME};
 use weft_nftables::{Element, Family, IpVersion, Rule, Set, Table, TableChange, TableId};
 use weft_problem::DropReason;
 
-use super::secondary::GATEWAY_BRIDGE;
 use super::{Grant, icmp};
 use crate::drops::{Blame, DropExt as _, with_counters};
-use crate::names::{BridgeName, table_name};
+use crate::names::{BridgeName, GATEWAY_BRIDGE, table_name};
 use crate::pipeline;
 
 const WHAT: &str = "permits on Docker's gateway bridge";

@@ -15,12 +15,12 @@ use netlink_packet_core::NLM_F_DUMP;
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::address::{AddressAttribute, AddressMessage};
 
-use super::secondary::{BridgePort, GATEWAY_BRIDGE, SecondaryInterface, SecondaryInterfaces};
+use super::secondary::{BridgePort, SecondaryInterface, SecondaryInterfaces};
 use crate::error::Error;
 use crate::io::netlink::{Kernel, retry_while_busy};
 use crate::link::Owner;
 use crate::link::io::observe::{self, Observed};
-use crate::names::{BridgeName, Role};
+use crate::names::{BridgeName, GATEWAY_BRIDGE, Role};
 use crate::vip::io::vip_mark;
 use gateway::GatewayPorts;
 

@@ -29,8 +29,6 @@ use crate::names::{BridgeName, table_name};
 use crate::pipeline;
 use crate::vxlan::filter::{Filter, LOOPBACK};
 
-/// The bridge through which Docker gives our containers published ports and external access.
-pub(crate) const GATEWAY_BRIDGE: &str = "docker_gwbridge";
 pub(crate) const WHAT: &str = "filter for secondary interfaces of containers";
 pub(crate) const INTERFACES: &str = "interfaces";
 

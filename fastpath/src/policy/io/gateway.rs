@@ -23,7 +23,8 @@ use crate::link::Flag;
 use crate::link::change::Change;
 use crate::link::io::apply;
 use crate::link::io::observe::{Observed, Seen, mac_of};
-use crate::policy::secondary::{BridgePort, GATEWAY_BRIDGE, GatewayBridge};
+use crate::names::GATEWAY_BRIDGE;
+use crate::policy::secondary::{BridgePort, GatewayBridge};
 
 /// How long a port must be foreign to count. One of ours looks foreign while Docker removes its
 /// container's interfaces.
