@@ -52,5 +52,6 @@ boot() { # KERNEL-ARGUMENTS QEMU...
     -serial "file:$work/said" </dev/null &
   running+=($!)
   tail -n +1 -f --pid $! "$work/said"
+  unset 'running[-1]' # its pid may be reused
   grep -q "^everything holds" "$work/said"
 }
