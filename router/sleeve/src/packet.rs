@@ -45,6 +45,8 @@ pub(crate) const VERSION: u8 = 2;
 /// The minimum fragment size, in bytes. If the current datagram has less room, the fragment starts
 /// a new one.
 const MIN_FRAGMENT: usize = 64;
+/// The largest rest of a datagram that is padded rather than filled with a fragment, in bytes.
+const MAX_PADDING: usize = 2 * MIN_FRAGMENT;
 /// The maximum size of a [`Run`] in bytes; the kernel's limit is 65,507.
 const RUN_BYTES: usize = 65_000;
 /// The maximum number of datagrams in a [`Run`] (the kernel's `UDP_MAX_SEGMENTS`).
@@ -174,6 +176,9 @@ pub struct Transmit {
     /// The gateway of another site against whose link the datagrams are counted; `None` within a
     /// site, and for control traffic.
     pub(crate) gateway: Option<PeerName>,
+    /// Whether every datagram but the last is filled, so that frames of mixed sizes leave as one
+    /// [`Run`]. A frame that spans two datagrams is lost with either, so this is off between sites.
+    pub(crate) fills_datagrams: bool,
     route: Route,
     bytes: Vec<u8>,
     /// The lengths of the finished datagrams.
@@ -214,6 +219,7 @@ impl Transmit {
             source: None,
             egress: Egress::Site,
             gateway: None,
+            fills_datagrams: false,
             route,
             bytes: buffer,
             lengths: Vec::new(),
@@ -234,16 +240,19 @@ impl Transmit {
         }
     }
 
-    /// Packs a frame into datagrams of at most `limit` payload bytes. A larger frame is fragmented,
-    /// with frame ID `id`. `limit` must leave room for a fragment's header and some data, which the
+    /// Packs a frame into datagrams of at most `limit` payload bytes. Its fragments, if any, get
+    /// the frame ID `id`. `limit` must leave room for a fragment's header and some data, which the
     /// lowest path MTU (`pmtu::FLOOR`) does.
     pub fn add_frame(&mut self, frame: &[u8], vnet: Option<VnetHeader>, id: u32, limit: usize) {
         let whole = FrameHeader {
             fragment: None,
             vnet,
         };
-        if whole.length() + frame.len() <= limit {
-            self.make_room(whole.length() + frame.len(), limit);
+        let length = whole.length() + frame.len();
+        let room = self.room(limit);
+        let spills_over = self.fills_datagrams && room > MAX_PADDING && length > room;
+        if length <= limit && !spills_over {
+            self.make_room(length, limit);
             return whole.write(frame, &mut self.bytes);
         }
 
@@ -285,12 +294,25 @@ impl Transmit {
         self.finished = self.bytes.len();
     }
 
+    /// Returns the free bytes of the datagram under construction; 0 if there is none.
+    fn room(&self, limit: usize) -> usize {
+        if self.bytes.len() == self.finished {
+            return 0;
+        }
+        let full = self.finished + self.route.relays.len() + HEADER + limit;
+        full.saturating_sub(self.bytes.len())
+    }
+
     /// Starts a new datagram unless the current one has `needed` bytes free. Returns the free space
     /// in bytes.
     fn make_room(&mut self, needed: usize, limit: usize) -> usize {
-        let full = self.finished + self.route.relays.len() + HEADER + limit;
-        if self.bytes.len() > self.finished && self.bytes.len() + needed <= full {
-            return full - self.bytes.len();
+        let room = self.room(limit);
+        if room > 0 && needed <= room {
+            return room;
+        }
+        if self.fills_datagrams {
+            // Zeros are a padding chunk.
+            self.bytes.resize(self.bytes.len() + room, 0);
         }
         self.finish_datagram();
         self.bytes.extend_from_slice(&self.route.relays);

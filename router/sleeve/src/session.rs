@@ -96,6 +96,7 @@ impl Session {
     /// # Errors
     /// If the session has no usable path or no key.
     pub(crate) fn send(&mut self, frame: Frame<'_>, batch: &mut Batch) -> Result<(), DropReason> {
+        let is_inter_site = self.paths.is_inter_site();
         let path = self.paths.in_use().ok_or(DropReason::NoPath)?;
         let route = path.route.as_ref().ok_or(DropReason::NoPath)?;
         self.keys.sending().ok_or(DropReason::NoKey)?;
@@ -104,6 +105,7 @@ impl Session {
         let transmit = self
             .transmit
             .get_or_insert_with(|| batch.begin_transmit(self.peer, route));
+        transmit.fills_datagrams = !is_inter_site;
         if !route.relays.is_empty() {
             transmit.set_flow(flow_label(batch.flows.hash_frame(frame.bytes)));
         }

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::{
+    chunk::{Chunk, Chunks},
     keys::{KeyLimits, SessionKeys},
     suite::Suite,
 };
@@ -104,6 +105,34 @@ fn keys() -> Keys {
 }
 
 proptest! {
+    #[test]
+    fn filled_datagrams_are_one_run_and_hold_every_byte_in_order(
+        frames in proptest::collection::vec(
+            proptest::collection::vec(any::<u8>(), 14..1600),
+            1..30,
+        ),
+        limit in 1200_usize..9000,
+    ) {
+        let route = Route { to: "10.0.0.1:1".parse().unwrap(), relays: Vec::new() };
+        let mut transmit = Transmit::new(route, Vec::new());
+        transmit.fills_datagrams = true;
+        for (id, frame) in (0..).zip(&frames) {
+            transmit.add_frame(frame, None, id, limit);
+        }
+        let transmit = transmit.take_counters(&mut keys(), 0).unwrap();
+        prop_assert_eq!(transmit.runs().count(), 1);
+
+        let mut received = Vec::new();
+        for datagram in transmit.datagrams() {
+            for chunk in Chunks::new(&datagram[HEADER..datagram.len() - TAG]) {
+                if let Chunk::Frame(_, bytes) = chunk.unwrap() {
+                    received.extend_from_slice(bytes);
+                }
+            }
+        }
+        prop_assert_eq!(received, frames.concat());
+    }
+
     #[test]
     fn runs_hold_the_datagrams_in_order_and_only_the_last_is_shorter(
         sizes in proptest::collection::vec(
