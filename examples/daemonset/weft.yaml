@@ -152,7 +152,8 @@ spec:
             capabilities:
               drop: [ALL]
               # NET_ADMIN: links, addresses and nftables. NET_RAW: capturing and injecting frames.
-              add: [NET_ADMIN, NET_RAW]
+              # SYS_NICE, which is optional: encrypting in SCHED_RR while the router is starved.
+              add: [NET_ADMIN, NET_RAW, SYS_NICE]
           # The router encrypts the traffic of all pods, so on a busy node this request bounds their
           # throughput. It has no memory limit, because a kill would cut all of them off.
           resources:

@@ -122,7 +122,9 @@ fn no_container_has_more_privileges_than_its_work_takes() -> Result<()> {
         );
         for container in &containers {
             let (name, context) = (&container["name"], &container["securityContext"]);
-            let added: &[&str] = if name == "weft" || name == "reset" {
+            let added: &[&str] = if name == "weft" {
+                &["NET_ADMIN", "NET_RAW", "SYS_NICE"]
+            } else if name == "reset" {
                 &["NET_ADMIN", "NET_RAW"]
             } else if name == "plugin" || name == "kube" {
                 &["DAC_OVERRIDE"]

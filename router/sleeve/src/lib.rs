@@ -78,6 +78,7 @@ pub mod path;
 mod paths;
 mod pmtu;
 pub mod pool;
+mod priority;
 mod queue;
 pub mod rate;
 pub mod reassembly;

@@ -1,7 +1,7 @@
 //! Drops the capabilities that the router does not need; see capabilities(7).
 //!
-//! The systemd unit and the DaemonSet grant only the network capabilities. A router that root
-//! starts by hand begins with all of them.
+//! The systemd unit and the DaemonSet grant only those that it needs. A router that root starts by
+//! hand begins with all of them.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -29,6 +29,8 @@ const NAMESPACES: [Capability; 2] = [Capability::CAP_SYS_PTRACE, Capability::CAP
 pub(crate) fn restrict(paths: &[&Path]) -> anyhow::Result<()> {
     let held = caps::read(None, CapSet::Permitted)?;
     let mut effective = CapsHashSet::from(NETWORK);
+    // For `SCHED_RR` while sleeve is starved.
+    effective.insert(Capability::CAP_SYS_NICE);
     if paths.iter().any(|path| is_below_foreign_directory(path)) {
         effective.insert(Capability::CAP_DAC_OVERRIDE);
     }

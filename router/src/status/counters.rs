@@ -329,6 +329,11 @@ fn sleeve(data: &dataplane::Counters) -> Vec<Counter> {
              for up to 50 ms",
         ),
         (
+            "sleeve_realtime_seconds",
+            data.io.realtime_seconds,
+            "Time that sleeve has spent in the scheduling class SCHED_RR, because it was starved",
+        ),
+        (
             "sleeve_ecn_marked_frames",
             data.io.marked,
             "Frames that got an ECN mark because their flow had a standing queue",

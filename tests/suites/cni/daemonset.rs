@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   node: containerd ─┬─ weft pod on the host's network: install, then launch,
-//!                     │  with only NET_ADMIN and NET_RAW
+//!                     │  with only the capabilities of the manifest
 //!                     └─ pods, connected by what install has put into cni/bin and cni/net.d
 //! ```
 //!

@@ -11,6 +11,7 @@ use weft_tests::traffic::wait_reaches;
 /// The numbers of the capabilities, from `linux/capability.h`.
 const DAC_OVERRIDE: u64 = 1 << 1;
 const NETWORK: u64 = 1 << 10 | 1 << 12 | 1 << 13;
+const SYS_NICE: u64 = 1 << 23;
 const NAMESPACES: u64 = 1 << 19 | 1 << 21;
 
 /// Returns the distinct values of a hexadecimal field in the status files of a process's threads.
@@ -44,9 +45,9 @@ fn a_router_that_root_starts_drops_its_other_capabilities() -> Result<()> {
         )?;
         let pid = hosts[0].process()?.pid();
         for (field, expected) in [
-            ("CapEff:", NETWORK),
-            ("CapBnd:", NETWORK),
-            ("CapPrm:", NETWORK | NAMESPACES),
+            ("CapEff:", NETWORK | SYS_NICE),
+            ("CapBnd:", NETWORK | SYS_NICE),
+            ("CapPrm:", NETWORK | SYS_NICE | NAMESPACES),
             ("NoNewPrivs:", 1),
         ] {
             // In a user namespace, the root directory belongs to another user.

@@ -120,4 +120,6 @@ pub struct IoCounters {
     pub receive_failed: u64,
     /// Events dropped because the control plane did not read them in time.
     pub events_lost: u64,
+    /// The time that the threads have spent in `SCHED_RR`, rounded up.
+    pub realtime_seconds: u64,
 }

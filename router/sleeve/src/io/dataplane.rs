@@ -17,10 +17,13 @@
 //!
 //! If the capture interface disappears, the coordinator reopens it when it returns. Sessions stay
 //! up meanwhile.
+//!
+//! While these threads are starved of CPU time, a last one (`governor.rs`) raises their priority.
 
 mod coordinator;
 mod cpu_wait;
 mod driver;
+mod governor;
 mod worker;
 
 pub use coordinator::{DataplaneHandle, SendError};
@@ -33,6 +36,7 @@ use crate::{
 };
 use coordinator::Coordinator;
 use driver::{Driver, Shared};
+use governor::Governor;
 use std::{
     hash::{BuildHasher, RandomState},
     io,
@@ -47,9 +51,6 @@ use worker::Worker;
 /// The upper limit for the default number of workers. Additional workers would mostly wait for the
 /// data plane lock.
 const MAX_THREADS: u8 = 8;
-
-/// The name of the worker threads.
-const WORKER_NAME: &str = "weft-data";
 
 /// The stack size per thread. It is a quarter of the default, because even unused stack counts
 /// against memory limits.
@@ -115,9 +116,14 @@ pub fn spawn(
         let worker = Worker::new(number, &shared, captures)?;
         handle
             .threads
-            .push(thread(WORKER_NAME).spawn(move || worker.run())?);
+            .push(thread("weft-data").spawn(move || worker.run())?);
         workers.push(sender);
     }
+
+    let governor = Governor::new(Arc::clone(&shared));
+    handle
+        .threads
+        .push(thread("weft-governor").spawn(move || governor.run())?);
 
     let mut coordinator = Coordinator::new(Driver::new(shared), workers, config, kind, events);
     match coordinator.open_captures() {

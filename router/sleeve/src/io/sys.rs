@@ -1,5 +1,5 @@
-//! System calls without a safe wrapper: packet sockets and batched I/O. All `unsafe` code of this
-//! crate is here.
+//! System calls without a safe wrapper: packet sockets, batched I/O and scheduling. All `unsafe`
+//! code of this crate is here.
 
 use crate::{
     chunk::{VNET_HEADER, VnetHeader},
@@ -27,6 +27,38 @@ pub(super) enum PacketOption {
     Fanout = 18,
     /// `PACKET_IGNORE_OUTGOING`: do not receive frames that this host sends on the interface.
     IgnoreOutgoing = 23,
+}
+
+/// Whether the calling thread has the policy `SCHED_OTHER`.
+pub(super) fn has_default_scheduler() -> bool {
+    // SAFETY: the call takes no pointer.
+    let policy = unsafe { libc::syscall(libc::SYS_sched_getscheduler, 0) };
+    policy == libc::c_long::from(libc::SCHED_OTHER)
+}
+
+/// Moves a thread to `SCHED_RR` at the lowest priority, or back to `SCHED_OTHER` and its nice
+/// value. This is the raw system call, because musl's wrapper always fails.
+///
+/// # Errors
+/// `EPERM` without `CAP_SYS_NICE` or `RLIMIT_RTPRIO`, or in a cgroup without real-time runtime.
+pub(super) fn set_realtime(thread: nix::unistd::Pid, is_realtime: bool) -> io::Result<()> {
+    let policy = if is_realtime {
+        libc::SCHED_RR
+    } else {
+        libc::SCHED_OTHER
+    };
+    let priority = libc::c_int::from(is_realtime);
+    // SAFETY: the kernel's `sched_param` is one `int`, which outlives the call.
+    let result = unsafe {
+        libc::syscall(
+            libc::SYS_sched_setscheduler,
+            thread.as_raw(),
+            policy,
+            &raw const priority,
+        )
+    };
+    nix::errno::Errno::result(result)?;
+    Ok(())
 }
 
 /// Enables a packet socket option.

@@ -80,6 +80,7 @@ impl Drop for DataplaneHandle {
     fn drop(&mut self) {
         self.shared.end();
         for thread in self.threads.drain(..) {
+            thread.thread().unpark();
             let _ = thread.join();
         }
     }
@@ -142,6 +143,7 @@ impl Coordinator {
         let shared = Arc::clone(&self.driver.shared);
         let waker = Arc::clone(&shared);
         let supervised = Supervised::thread("the data plane", move || waker.notify(Notice::Wake));
+        shared.threads.register(self.workers.len());
         let mut cpu_wait = CpuWait::new(now());
         while !shared.stop.load(Ordering::Acquire) && !self.events.is_closed() {
             let first = notices.recv_timeout(self.plan_sleep());
@@ -156,7 +158,7 @@ impl Coordinator {
             self.reopen_captures();
             self.set_filter();
             let forwarded = shared.machine().data.forwarded_bytes();
-            if let Some(percent) = cpu_wait.measure(forwarded, now()) {
+            if let Some(percent) = cpu_wait.measure(&shared.threads, forwarded, now()) {
                 self.backlog.push_back(Event::CpuWait(percent));
             }
             self.report();
@@ -168,8 +170,11 @@ impl Coordinator {
         match notice {
             Notice::Command(command) => {
                 self.driver.shared.waiting.fetch_sub(1, Ordering::Relaxed);
-                self.driver
-                    .run_batch(0, |data, now| data.handle_command(command, now));
+                let realtime_seconds = self.driver.shared.threads.realtime_seconds();
+                self.driver.run_batch(0, |data, now| {
+                    data.io_counters().realtime_seconds = realtime_seconds;
+                    data.handle_command(command, now);
+                });
             }
             Notice::CaptureLost(error) => self.lose_captures(&error),
             Notice::Mtu(mtu) => self.set_mtu(mtu),

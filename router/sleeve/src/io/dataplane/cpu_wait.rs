@@ -1,11 +1,9 @@
 //! Measures how long the workers wait for a CPU while they forward traffic.
 
-use std::collections::BTreeMap;
-use std::fs::{read_dir, read_to_string};
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use super::WORKER_NAME;
+use super::governor::Threads;
+use crate::priority::CpuTimes;
 
 /// The shortest period of a measurement.
 const PERIOD: Duration = Duration::from_secs(3);
@@ -16,8 +14,7 @@ const BUSY_RATE: u64 = 1_000_000;
 pub(super) struct CpuWait {
     since: Instant,
     forwarded: u64,
-    /// The total wait of each worker until then, by its directory in `/proc`.
-    waited: BTreeMap<PathBuf, Duration>,
+    totals: Vec<CpuTimes>,
 }
 
 impl CpuWait {
@@ -25,45 +22,30 @@ impl CpuWait {
         Self {
             since: now,
             forwarded: 0,
-            waited: BTreeMap::new(),
+            totals: Vec::new(),
         }
     }
 
     /// Takes the bytes forwarded so far. At the end of a period with traffic, returns the largest
-    /// share of it that a worker has spent in a run queue, in per cent.
-    pub(super) fn measure(&mut self, forwarded: u64, now: Instant) -> Option<u8> {
+    /// share of it that a thread has spent in a run queue, in per cent.
+    pub(super) fn measure(
+        &mut self,
+        threads: &Threads,
+        forwarded: u64,
+        now: Instant,
+    ) -> Option<u8> {
         let period = now.saturating_duration_since(self.since);
         if period < PERIOD {
             return None;
         }
-        let end = Self {
-            since: now,
-            forwarded,
-            waited: run_delays(),
-        };
-        let start = std::mem::replace(self, end);
-        if forwarded - start.forwarded < BUSY_RATE * period.as_secs() {
+        let bytes = forwarded - self.forwarded;
+        let sample = threads.sample(&mut self.totals);
+        self.since = now;
+        self.forwarded = forwarded;
+        if bytes < BUSY_RATE * period.as_secs() {
             return None;
         }
-        let growth = self.waited.iter().map(|(worker, total)| {
-            total.saturating_sub(start.waited.get(worker).copied().unwrap_or_default())
-        });
-        let longest = growth.max()?.min(period);
+        let longest = sample.iter().map(|times| times.waited).max()?.min(period);
         u8::try_from(100 * longest.as_millis() / period.as_millis()).ok()
     }
-}
-
-/// Returns how long each worker has waited so far; nothing on a kernel without `CONFIG_SCHED_INFO`.
-fn run_delays() -> BTreeMap<PathBuf, Duration> {
-    let read = |thread: PathBuf| {
-        if read_to_string(thread.join("comm")).ok()?.trim_end() != WORKER_NAME {
-            return None;
-        }
-        // The fields are the times on a CPU and in a run queue, and the number of time slices.
-        let fields = read_to_string(thread.join("schedstat")).ok()?;
-        let nanoseconds = fields.split(' ').nth(1)?.parse().ok()?;
-        Some((thread, Duration::from_nanos(nanoseconds)))
-    };
-    let threads = read_dir("/proc/self/task").into_iter().flatten().flatten();
-    threads.filter_map(|thread| read(thread.path())).collect()
 }

@@ -1,6 +1,6 @@
 //! The state that the threads share, and how a thread runs one batch on the data plane.
 
-use super::{coordinator::Notice, now};
+use super::{coordinator::Notice, governor::Threads, now};
 use crate::{
     dataplane::{Dataplane, Outputs},
     io::udp::Sockets,
@@ -100,6 +100,7 @@ pub(super) struct Shared {
     pub(super) waiting: AtomicUsize,
     /// One eventfd per worker, to wake it.
     pub(super) wakes: Vec<EventFd>,
+    pub(super) threads: Threads,
     pub(super) stop: AtomicBool,
 }
 
@@ -120,6 +121,7 @@ impl Shared {
             notices,
             waiting: AtomicUsize::new(0),
             wakes: (0..workers).map(eventfd).collect::<nix::Result<_>>()?,
+            threads: Threads::new(workers),
             stop: AtomicBool::new(false),
         })
     }

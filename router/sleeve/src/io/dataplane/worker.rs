@@ -106,6 +106,8 @@ impl Worker {
         let waker = Arc::clone(&shared);
         let supervised =
             Supervised::thread("a worker of the data plane", move || waker.wake_workers());
+        shared.threads.register(self.thread.into());
+        let mut slice_ends_at = now();
         while !shared.stop.load(Ordering::Acquire) {
             let is_idle = self.queue.is_empty();
             let timeout = if is_idle {
@@ -133,6 +135,9 @@ impl Worker {
                 }
             }
             self.forward(now);
+            if now >= slice_ends_at {
+                slice_ends_at = shared.threads.end_time_slice();
+            }
         }
     }
 
