@@ -144,6 +144,15 @@ impl SubnetRoutes {
             .map(|(subnet, _)| *subnet)
     }
 
+    /// Returns the routed subnets to which this host's addresses can belong. One of another site
+    /// covers them only by accident.
+    pub fn of_this_site(&self) -> impl Iterator<Item = IpNet> {
+        self.routes
+            .keys()
+            .copied()
+            .filter(|subnet| !self.in_other_sites.contains(subnet) || self.own.contains_key(subnet))
+    }
+
     /// Returns the subnets behind other hosts that this host reaches without the overlay.
     pub fn on_link(&self, host: &HostRouting) -> BTreeSet<IpNet> {
         let mut targets = self.targets(host);

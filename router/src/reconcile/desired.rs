@@ -532,7 +532,7 @@ impl DesiredKernel {
         filter.outbound.exits = rules.subnets.admitted().collect();
         filter.outbound.hidden = rules.is_hidden.then(|| Hidden {
             name_server: rules.local_ports.and_then(|ports| ports.name_server),
-            subnets: rules.subnets.routes.keys().copied().collect(),
+            subnets: rules.subnets.of_this_site().collect(),
             vips: rules.vips.closed.clone(),
             serves_containers: rules
                 .masquerade

@@ -237,7 +237,12 @@ impl Trial<'_> {
         let Lab {
             host, peer, draw, ..
         } = &self.lab;
-        peer.shell("./weft init --routed-subnets 10.99.1.0/24,fd99:1::/64,10.77.0.0/24,fd77::/64")?;
+        let mut subnets = "10.99.1.0/24,fd99:1::/64,10.77.0.0/24,fd77::/64".to_owned();
+        if draw.has_two_sites {
+            // This covers the host's bridge for guests, and must not open it.
+            subnets.push_str(",172.16.0.0/12");
+        }
+        peer.shell(&format!("./weft init --routed-subnets {subnets}"))?;
         for address in VAULT {
             let vault = (address.parse()?, ECHO_PORT);
             self.probes.expect("host", vault, true);

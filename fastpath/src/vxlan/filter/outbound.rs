@@ -69,7 +69,7 @@ pub struct Outbound {
 pub struct Hidden {
     /// The address of its DNS server.
     pub name_server: Option<Ipv4Addr>,
-    /// The routed subnets. At an address in one, the host is a machine like any other.
+    /// The routed subnets of its site. At an address in one, the host is a machine like any other.
     pub subnets: Vec<IpNet>,
     /// The VIPs that it may own. `vip::ingress` closes their unpublished ports.
     pub vips: BTreeSet<IpAddr>,
