@@ -242,6 +242,7 @@ impl SubnetRules<'_> {
         for (bridge, networks) in self.subnets.guests(self.host) {
             rules.extend(networks.iter().map(|network| label_guest(bridge, *network)));
         }
+        rules.extend(IpVersion::ALL.map(label_port_forward));
         rules
     }
 
@@ -625,6 +626,18 @@ fn label_guest(bridge: &str, network: IpNet) -> Rule {
         .iifname(bridge)
         .iifname_not_in(&ip.name("limited"))
         .ip_daddr_in(ip, &ip.name("remote"))
+        .ct_label_set(FROM_GUEST)
+        .build()
+}
+
+/// Returns the rule that treats the client of a port forward into a remote subnet as a guest. The
+/// host's own masquerading does not cover the bridge.
+fn label_port_forward(ip: IpVersion) -> Rule {
+    Rule::new("by a port forward")
+        .ct_state(state::NEW)
+        .ct_status(status::DNAT)
+        .with(is_to_remote(ip))
+        .iifname_not_in(&ip.name("limited"))
         .ct_label_set(FROM_GUEST)
         .build()
 }

@@ -31,6 +31,8 @@ pub(super) const STORAGE: [&str; 2] = ["10.99.1.130", "fd99:1::7:1"];
 pub(super) const VAULT: [&str; 2] = ["10.77.0.1", "fd77::1"];
 /// The host forwards this port to its guest.
 pub(super) const FORWARDED_PORT: u16 = 8080;
+/// The host forwards this port to `far`.
+pub(super) const RELAYED_PORT: u16 = 8081;
 
 /// What a seed decides.
 #[derive(Clone, Copy, Debug)]
@@ -44,7 +46,7 @@ pub(super) struct Draw {
     pub(super) dns_server: &'static str,
     /// A command for the host that prints a MAC address.
     pub(super) intruders_next_hop: &'static str,
-    lan: &'static str,
+    pub(super) lan: &'static str,
     guest_bridge: &'static str,
     /// What the rules for the guest's NAT and for the port forward match.
     masqueraded: &'static str,
@@ -137,6 +139,7 @@ impl Draw {
             fi
             nft "table inet own {{
                 chain in {{ type nat hook prerouting priority -100
+                    ip daddr 10.99.0.1 tcp dport {RELAYED_PORT} dnat ip to 10.99.1.4:7007
                     meta l4proto {{ tcp, udp }} th dport {FORWARDED_PORT} {forwarded} jump {{
                         meta l4proto {{ tcp, udp }} dnat ip to 172.17.0.2:7007
                         meta l4proto {{ tcp, udp }} dnat ip6 to [fd17::2]:7007
@@ -144,6 +147,7 @@ impl Draw {
                 }}
                 chain out {{ type nat hook postrouting priority 100
                     iifname $guests {masqueraded} masquerade
+                    oifname $lan ct status dnat masquerade
                 }}
             }}""#
         )

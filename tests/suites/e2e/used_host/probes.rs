@@ -9,7 +9,7 @@ use weft_tests::deadline;
 use weft_tests::traffic::ECHO_PORT;
 
 use super::LIMIT;
-use super::lab::{FAR, FORWARDED_PORT, GUEST, HOST, Lab, NEIGHBOUR, STORAGE, VAULT};
+use super::lab::{FAR, FORWARDED_PORT, GUEST, HOST, Lab, NEIGHBOUR, RELAYED_PORT, STORAGE, VAULT};
 
 const TIMEOUT: Duration = Duration::from_millis(700);
 const PORTS: [u16; 2] = [ECHO_PORT, FORWARDED_PORT];
@@ -56,6 +56,14 @@ impl Probes {
             for address in [NEIGHBOUR, GUEST, FAR, STORAGE, VAULT, remote].concat() {
                 probes.expect(client, (address.parse()?, ECHO_PORT), false);
             }
+        }
+        // With bridge netfilter, a forward that leaves by its own bridge port needs hairpin mode.
+        if lab.draw.lan == "eth0" || !lab.draw.forwards {
+            probes.expect_tcp(
+                "neighbour",
+                (HOST[0].parse()?, RELAYED_PORT),
+                lab.draw.forwards,
+            );
         }
         let mut stable_rounds = 0;
         while stable_rounds < 2 {
