@@ -430,6 +430,9 @@ impl Node {
             KernelReport::Dropped(more) => {
                 self.observed
                     .drops
+                    .note_not_routed(&more, &self.local.settings, now);
+                self.observed
+                    .drops
                     .add(more, &self.local.drop_subjects(), now)
             }
             KernelReport::Denied { time, connections } => {

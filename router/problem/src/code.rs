@@ -275,8 +275,8 @@ codes! {
     InvalidAnnotation = "invalid-annotation" [],
     /// A container has exceeded a limit in the last five minutes, and the excess was dropped.
     LimitExceeded = "limit-exceeded" [],
-    /// A built-in rule, such as anti-spoofing, has dropped frames of a container in the last five
-    /// minutes. What a network policy drops is not a problem.
+    /// A built-in rule, such as anti-spoofing, has dropped frames of a container or a routed
+    /// machine in the last five minutes. What a network policy drops is not a problem.
     FramesForbidden = "frames-forbidden" [],
 
     // VIPs.

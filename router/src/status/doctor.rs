@@ -99,6 +99,7 @@ impl Overview<'_> {
         add(findings, self.name_server_problem());
 
         add(findings, self.container_drops().problems(host, self.now));
+        add(findings, self.observed.drops.problem(host, self.now));
         if let Some(kernel) = self.updates.status() {
             add(findings, kernel.lines());
         }

@@ -35,6 +35,8 @@ fn tally<K: Ord>(tallies: &mut Tallies<K>, key: K, (more, at): (u64, Instant)) {
 pub(crate) struct ReportedDrops {
     totals: BTreeMap<DropReason, u64>,
     by_link: BTreeMap<LinkKey, Tallies<DropReason>>,
+    /// The last destination in a remote subnet for which a routed packet was dropped, and when.
+    not_routed: Option<(IpAddr, Instant)>,
 }
 
 impl ReportedDrops {
@@ -54,6 +56,36 @@ impl ReportedDrops {
                 tally(tallies, reason, (frames, now));
             }
         }
+    }
+
+    /// Remembers a packet of a report that a machine has routed to a remote subnet in vain.
+    pub(crate) fn note_not_routed(&mut self, more: &Dropped, settings: &Settings, now: Instant) {
+        let ranges = settings.with_ipv6(settings.range.as_slice());
+        for key in more.by_subject.keys() {
+            if let (Subject::Address(to), DropReason::InboundNotRouted) = key
+                && !ranges.iter().any(|range| range.contains(to))
+            {
+                self.not_routed = Some((*to, now));
+            }
+        }
+    }
+
+    /// Returns a warning while this host is the router of machines that may not use the overlay,
+    /// such as the clients of a VPN after their destination has become a routed subnet.
+    pub(super) fn problem(&self, host: &Host, now: Instant) -> Option<Problem> {
+        let (to, _) = self.not_routed.filter(|(_, at)| now < *at + RECENT)?;
+        let reason = DropReason::InboundNotRouted.meaning();
+        let message = format!("packets routed through this host to {to} were dropped: {reason}");
+        let remedy = format!(
+            "if the sender should reach it, add the sender's subnet to {}",
+            host.setting("routed-subnets")
+        );
+        Some(Problem::warning(
+            Code::FramesForbidden,
+            &host.nickname,
+            message,
+            remedy,
+        ))
     }
 
     /// Forgets a container that was detached. Its drops stay in the totals.

@@ -4,7 +4,7 @@
 mod lab;
 mod probes;
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -247,6 +247,15 @@ impl Trial<'_> {
             let vault = (address.parse()?, ECHO_PORT);
             self.probes.expect("host", vault, true);
             self.probes.expect("guest", vault, draw.forwards);
+        }
+        if draw.forwards {
+            let neighbour = self.lab.client("neighbour")?;
+            deadline::until_true("the neighbour's loss is reported", LIMIT, || {
+                neighbour
+                    .run(|| Ok(UdpSocket::bind("0.0.0.0:0")?.send_to(b"?", (VAULT[0], 9))?))?;
+                let status = host.shell("./weft status -o json")?;
+                Ok(status.contains(&format!("to {} were dropped", VAULT[0])))
+            })?;
         }
         if draw.has_static_routes && draw.has_two_sites {
             deadline::until("the overlap is reported", LIMIT, || {
