@@ -66,9 +66,6 @@ disk() {
   chroot "$tree" systemctl -q enable systemd-networkd systemd-networkd-wait-online
   printf '%s\n' 'network: {config: disabled}' 'cloud_init_modules: []' \
     >"$tree/etc/cloud/cloud.cfg.d/test.cfg"
-  # Emulation makes every program start a hundred times more slowly.
-  printf '%s\n' '[Service]' TimeoutSec=120 |
-    install -D -m 644 /dev/stdin "$tree/etc/systemd/system/weft-guard.service.d/emulated.conf"
   pack "$here/gateway-guest.sh"
 }
 
