@@ -18,6 +18,12 @@ fn a_starved_router_warns_until_it_gets_a_larger_share_of_the_cpus() -> Result<(
 }
 
 #[test]
+fn a_flooded_router_takes_sched_rr_within_its_budget_and_gives_it_back() -> Result<()> {
+    scenario_alone(|fabric| overhead::flooded_router(fabric, "1"))?;
+    scenario_alone(|fabric| overhead::flooded_router(fabric, "4"))
+}
+
+#[test]
 fn the_routers_do_not_work_more_when_gigabytes_pass_by_fastpath() -> Result<()> {
     scenario_alone(datapath::gigabytes_by_fastpath)
 }

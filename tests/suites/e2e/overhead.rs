@@ -1,20 +1,25 @@
 //! What a container's start costs the other hosts, and what a busy host costs sleeve.
 
+use std::net::{Ipv4Addr, UdpSocket};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use nix::sys::socket::{setsockopt, sockopt::UdpGsoSegment};
 use weft_fastpath::MacAddr;
+use weft_tests::counters::Counters;
 use weft_tests::host::{attach_each, cluster, wait_all_on};
 use weft_tests::problems::{Code, wait_ended, wait_problem};
+use weft_tests::process::Process;
 use weft_tests::sniff::Sniffer;
-use weft_tests::traffic::{carry, pattern, wait_reaches};
-use weft_tests::{Fabric, Host, deadline, scenario};
+use weft_tests::traffic::{Background, carry, pattern, wait_reaches};
+use weft_tests::{Fabric, Host, Netns, deadline, scenario};
 
 const LIMIT: Duration = Duration::from_secs(20);
 /// Longer than Linux takes to announce a new interface.
 const ANNOUNCEMENTS: Duration = Duration::from_secs(4);
+const REALTIME: &str = "weft_sleeve_realtime_seconds_total";
 
 #[test]
 fn only_a_container_without_a_spoof_check_announces_its_start_to_other_hosts() -> Result<()> {
@@ -87,6 +92,13 @@ fn renice(host: &Host, value: &str) -> Result<()> {
 
 pub(crate) fn starved_router(fabric: &Fabric) -> Result<()> {
     let mut hosts = fabric.hosts(2)?;
+    hosts[0].set_under(&[
+        "prlimit",
+        "--rtprio=0",
+        "setpriv",
+        "--bounding-set=-sys_nice",
+        "--inh-caps=-sys_nice",
+    ]);
     cluster(&mut hosts, &[])?;
     let containers = attach_each(fabric, &hosts)?;
     wait_reaches(containers[1].netns(), containers[0].address(), LIMIT)?;
@@ -98,6 +110,7 @@ pub(crate) fn starved_router(fabric: &Fabric) -> Result<()> {
             problem.remedy.to_string().contains("CPUWeight"),
             "{problem:?}"
         );
+        ensure!(Counters::of(&hosts[0])?.sum(REALTIME) == 0.0);
         renice(&hosts[0], "-20")?;
         wait_ended(&hosts[0], Code::CpuStarved)
     };
@@ -121,4 +134,77 @@ pub(crate) fn starved_router(fabric: &Fabric) -> Result<()> {
         is_over.store(true, Ordering::Relaxed);
         result.and(traffic.join().expect("a transfer does not panic"))
     })
+}
+
+/// Sends small datagrams that look like sleeve's, as fast as possible.
+fn flood(from: &Netns, to: (Ipv4Addr, u16)) -> Background<()> {
+    Background::start(|stop| {
+        from.spawn(move || {
+            while !stop.load(Ordering::Relaxed) {
+                // Each source port may go to another worker.
+                let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
+                setsockopt(&socket, UdpGsoSegment, &100)?;
+                for _ in 0..100 {
+                    socket.send_to(&[0x24; 6400], to)?;
+                }
+            }
+            Ok(())
+        })
+    })
+}
+
+fn has_realtime_thread(host: &Host) -> Result<bool> {
+    let pid = host.running()?.pid().to_string();
+    let listed = Command::new("chrt")
+        .args(["--all-tasks", "--pid", &pid])
+        .output()?;
+    ensure!(listed.status.success(), "{listed:?}");
+    Ok(String::from_utf8(listed.stdout)?.contains("SCHED_RR"))
+}
+
+/// The first host has one CPU, on which a busy program outweighs the router.
+pub(crate) fn flooded_router(fabric: &Fabric, threads: &str) -> Result<()> {
+    let is_permitted = Command::new("chrt")
+        .args(["--rr", "1", "true"])
+        .output()?
+        .status
+        .success();
+    let cpu = nix::sched::sched_getcpu()?.to_string();
+    let mut hosts = fabric.hosts(2)?;
+    hosts[0].set_under(&["taskset", "--cpu-list", &cpu]);
+    cluster(&mut hosts, &["--threads", threads])?;
+    let containers = attach_each(fabric, &hosts)?;
+    wait_reaches(containers[0].netns(), containers[1].address(), LIMIT)?;
+
+    renice(&hosts[0], "12")?;
+    let mut spin = Command::new("taskset");
+    spin.args(["--cpu-list", &cpu, "sha256sum", "/dev/zero"]);
+    let busy = Process::start(hosts[0].netns(), spin, &fabric.home().join("busy.log"))?;
+    for (from, to) in [
+        (hosts[1].netns(), (hosts[0].address(), 6783)),
+        (containers[0].netns(), (containers[1].address(), 9)),
+    ] {
+        let flood = flood(from, to);
+        deadline::until_true("the router takes SCHED_RR if it may", LIMIT, || {
+            Ok(has_realtime_thread(&hosts[0])? == is_permitted)
+        })?;
+        let start = deadline::now();
+        let before = hosts[0].running()?.cpu_time()?;
+        deadline::pause(Duration::from_secs(3));
+        let used = hosts[0].running()?.cpu_time()? - before;
+        let share = used.div_duration_f64(start.elapsed());
+        ensure!(
+            share < 0.6,
+            "{threads} threads take {share:.2} CPUs in a flood to {to:?}"
+        );
+        flood.finish()?;
+    }
+
+    drop(busy);
+    renice(&hosts[0], "-20")?;
+    ensure!((Counters::of(&hosts[0])?.sum(REALTIME) > 0.0) == is_permitted);
+    deadline::until_true("the router gives SCHED_RR back", LIMIT, || {
+        Ok(!has_realtime_thread(&hosts[0])?)
+    })?;
+    Ok(())
 }
