@@ -21,7 +21,7 @@ const PINGS: u16 = 300;
 const COMPARISONS: [[System; 2]; 9] = [
     [System::Fastpath, System::Vxlan],
     [System::Native, System::Vxlan],
-    [System::Policies, System::Tracked],
+    [System::Policies, System::FastpathDocker],
     [System::Sleeve, System::Vxlan],
     [System::Sleeve, System::Wireguard],
     [System::Sleeve, System::WireguardGo],

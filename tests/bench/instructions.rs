@@ -30,18 +30,21 @@ const PINGS: u16 = 200;
 /// The time for routers to gossip the new containers and program their kernels.
 const SETTLE: Duration = Duration::from_secs(3);
 
-const OTHERS: [System; 5] = [
+const OTHERS: [System; 6] = [
     System::Vxlan,
+    System::VxlanDocker,
     System::Routed,
     System::NoRules,
     System::Wireguard,
     System::WireguardGo,
 ];
-const OURS: [System; 6] = [
+const OURS: [System; 8] = [
     System::Fastpath,
+    System::FastpathDocker,
     System::Native,
     System::Policies,
     System::Sleeve,
+    System::SleeveDocker,
     System::Pcap,
     System::SleeveChaCha,
 ];
@@ -190,10 +193,10 @@ fn table(rows: &[&str], counts: &Counts) -> String {
             .to_owned();
     text +=
         "sleeve and pcap use AES-256-GCM; sleeve-chacha and WireGuard use ChaCha20-Poly1305.\n\n";
-    text += &" ".repeat(14);
+    text += &" ".repeat(15);
     text.extend(Measure::ALL.map(|measure| format!("{:>19}", measure.name())));
     for row in rows {
-        text += &format!("\n{row:<14}");
+        text += &format!("\n{row:<15}");
         for (column, count) in counts.get(*row).into_iter().flatten().enumerate() {
             text += &format!(
                 "{:>19}",

@@ -42,7 +42,7 @@ pub(crate) struct Stage {
 }
 
 impl Stage {
-    /// Two hosts on one link. The containers are not connected yet.
+    /// Two hosts without a firewall, on one link. The containers are not connected yet.
     pub(crate) fn new() -> Result<Self> {
         let fabric = Fabric::new()?;
         let hosts = fabric.hosts(2)?;
@@ -57,6 +57,7 @@ impl Stage {
             host.netns().ip("link set dev eth0 mtu 1500 up")?;
             host.netns()
                 .ip(&format!("addr add {}/24 dev eth0", host.address()))?;
+            set_bridge_netfilter(host, false)?;
         }
         Self::between(fabric, hosts, None)
     }
@@ -87,6 +88,22 @@ impl Stage {
             downlink_megabits: None,
             fabric,
         })
+    }
+
+    /// Gives the hosts bridge netfilter, conntrack and NAT, as Docker and Kubernetes do.
+    pub(crate) fn add_docker_rules(&self) -> Result<()> {
+        let rules = "table ip docker {
+            chain ports { }
+            chain in { type nat hook prerouting priority -100; fib daddr type local jump ports; }
+            chain own { type nat hook output priority -100; fib daddr type local jump ports; }
+            chain out { type nat hook postrouting priority 100; iifname docker0 masquerade; }
+            chain across { type filter hook forward priority 0; ct state established accept; }
+        }\n";
+        for host in &self.hosts {
+            set_bridge_netfilter(host, true)?;
+            run(host, "nft -f -", rules)?;
+        }
+        Ok(())
     }
 
     /// Changes the link's offloads while the system runs.
@@ -143,6 +160,20 @@ impl Stage {
     pub(crate) fn subnet(index: usize) -> String {
         format!("10.77.{index}.0/24")
     }
+}
+
+fn set_bridge_netfilter(host: &Host, is_on: bool) -> Result<()> {
+    for family in ["ip", "ip6", "arp"] {
+        let key = format!("net.bridge.bridge-nf-call-{family}tables");
+        // Without the module, it is off.
+        let line = if is_on {
+            format!("sysctl {key}=1")
+        } else {
+            format!("sysctl --ignore {key}=0")
+        };
+        run(host, &line, "")?;
+    }
+    Ok(())
 }
 
 /// Runs a space-separated command on a host, and returns its output.

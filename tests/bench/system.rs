@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use weft_tests::traffic::wait_reaches;
 
-use crate::stage::{Stage, run};
+use crate::stage::Stage;
 pub(crate) use weft::{cipher, encrypted};
 pub(crate) use wireguard::remove_sockets;
 
@@ -26,8 +26,12 @@ pub(crate) enum System {
     /// Fastpath with the routers suspended and their nftables rules flushed, which the caller must
     /// do.
     NoRules,
-    /// Fastpath on hosts with conntrack enabled, as on any host with Docker or Kubernetes.
-    Tracked,
+    /// Kernel VXLAN on hosts with rules like Docker's.
+    VxlanDocker,
+    /// Sleeve on such hosts.
+    SleeveDocker,
+    /// Fastpath on such hosts.
+    FastpathDocker,
     /// The same with 1,000 network policies for 5,000 containers.
     Policies,
     /// Weft with native routing: unencrypted and without a tunnel.
@@ -54,7 +58,9 @@ impl System {
             Self::Vxlan => "vxlan",
             Self::Fastpath => "fastpath",
             Self::NoRules => "no-rules",
-            Self::Tracked => "tracked",
+            Self::VxlanDocker => "vxlan-docker",
+            Self::SleeveDocker => "sleeve-docker",
+            Self::FastpathDocker => "fastpath-docker",
             Self::Policies => "policies",
             Self::Native => "native",
             Self::Wireguard => "wireguard",
@@ -68,6 +74,12 @@ impl System {
 
     /// Builds the system on a fresh stage, and waits until the containers reach each other.
     pub(crate) fn build(self, mut stage: Stage) -> Result<Stage> {
+        if matches!(
+            self,
+            Self::VxlanDocker | Self::SleeveDocker | Self::FastpathDocker | Self::Policies
+        ) {
+            stage.add_docker_rules()?;
+        }
         self.connect(&mut stage)
             .with_context(|| format!("cannot set up {}", self.name()))?;
         wait_reaches(
@@ -81,10 +93,9 @@ impl System {
     fn connect(self, stage: &mut Stage) -> Result<()> {
         match self {
             Self::Routed => routed(stage),
-            Self::Vxlan => vxlan(stage),
-            Self::Fastpath | Self::NoRules => weft::clear(stage, &[], "fastpath"),
-            Self::Tracked => {
-                weft::clear(stage, &[], "fastpath").and_then(|()| track_connections(stage))
+            Self::Vxlan | Self::VxlanDocker => vxlan(stage),
+            Self::Fastpath | Self::NoRules | Self::FastpathDocker => {
+                weft::clear(stage, &[], "fastpath")
             }
             Self::Policies => {
                 weft::clear(stage, &[], "fastpath").and_then(|()| policies::enforce(stage, 1000))
@@ -92,7 +103,7 @@ impl System {
             Self::Native => weft::clear(stage, &["--native-routing", "eth0"], "native"),
             Self::Wireguard => wireguard::in_kernel(stage),
             Self::WireguardGo => wireguard::in_user_space(stage),
-            Self::Sleeve => encrypted(stage, &["--capture", "vnet"]),
+            Self::Sleeve | Self::SleeveDocker => encrypted(stage, &["--capture", "vnet"]),
             Self::Pcap => encrypted(stage, &["--capture", "pcap"]),
             Self::SleeveChaCha => encrypted(
                 stage,
@@ -106,19 +117,23 @@ impl System {
     pub(crate) fn is_carried_by_kernel(self) -> bool {
         matches!(
             self,
-            Self::Fastpath | Self::NoRules | Self::Tracked | Self::Policies | Self::Native
+            Self::Fastpath | Self::NoRules | Self::FastpathDocker | Self::Policies | Self::Native
         )
     }
 
     /// Fails if Weft switched datapaths during the measurement.
     pub(crate) fn verify(self, stage: &Stage) -> Result<()> {
         match self {
-            Self::Routed | Self::Vxlan | Self::Wireguard | Self::WireguardGo => Ok(()),
-            Self::Fastpath | Self::NoRules | Self::Tracked | Self::Policies => {
+            Self::Routed
+            | Self::Vxlan
+            | Self::VxlanDocker
+            | Self::Wireguard
+            | Self::WireguardGo => Ok(()),
+            Self::Fastpath | Self::NoRules | Self::FastpathDocker | Self::Policies => {
                 weft::is_on(stage, "fastpath")
             }
             Self::Native => weft::is_on(stage, "native"),
-            Self::Sleeve | Self::Pcap | Self::SleeveChaCha | Self::Sites => {
+            Self::Sleeve | Self::SleeveDocker | Self::Pcap | Self::SleeveChaCha | Self::Sites => {
                 weft::is_on(stage, "sleeve")
             }
         }
@@ -158,17 +173,4 @@ fn vxlan(stage: &mut Stage) -> Result<()> {
         host.ip("link set dev port master br0")?;
     }
     Ok(())
-}
-
-fn track_connections(stage: &Stage) -> Result<()> {
-    let rules = "table ip bench {\n\
-         chain in {\n\
-         type filter hook input priority 0;\n\
-         ct state new accept\n\
-         }\n\
-         }\n";
-    stage
-        .hosts
-        .iter()
-        .try_for_each(|host| run(host, "nft -f -", rules).map(drop))
 }
