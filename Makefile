@@ -356,7 +356,7 @@ measured: build-release
 	$(CARGO) build --quiet $(TESTED) --bin bench
 
 # ONLY=sleeve,cni: some rows. ROUNDS=12: how many samples of each.
-### throughput and latency against kernel VXLAN and WireGuard; docs/benchmarks.md
+### applications, a full node, and streams against kernel VXLAN and WireGuard; docs/benchmarks.md
 bench: measured
 	@tests/bench/peers.sh $(TARGET)/bench
 	@tests/scripts/as-root.sh env $(MEASURED) $(TARGET)/debug/bench clock only=$(ONLY) rounds=$(ROUNDS)

@@ -11,7 +11,7 @@ use crate::samples::Pairs;
 use crate::stage::{Cable, Stage};
 use crate::system::{System, cipher};
 use crate::traffic::{self, Measure};
-use crate::{Settings, pods, say, threads};
+use crate::{Settings, applications, full_node, pods, say, threads};
 
 const ROUNDS: usize = 12;
 const STREAM: Duration = Duration::from_millis(180);
@@ -36,7 +36,7 @@ pub(crate) fn run(settings: &Settings) -> Result<()> {
         .map(|[system, _]| system.name())
         .collect();
     rows.dedup();
-    rows.extend(["cni", "threads"]);
+    rows.extend(["applications", "full-node", "cni", "threads"]);
     settings.check_rows(&rows)?;
     let rounds = settings.rounds.unwrap_or(ROUNDS);
     say(&format!(
@@ -47,6 +47,12 @@ pub(crate) fn run(settings: &Settings) -> Result<()> {
         .into_iter()
         .filter(|[system, _]| settings.wants(system.name()));
     compare(comparisons.collect(), rounds)?;
+    if settings.wants("applications") {
+        applications::compare(rounds.div_ceil(2))?;
+    }
+    if settings.wants("full-node") {
+        full_node::compare(rounds.div_ceil(3))?;
+    }
     if settings.wants("cni") {
         pods::compare(rounds * 5)?;
     }
@@ -93,15 +99,6 @@ fn compare(mut comparisons: Vec<[System; 2]>, rounds: usize) -> Result<()> {
             &|stage| sample(stage, measure),
         )?;
     }
-    table("64-byte UDP, kpps", Cable::Nic, rounds, &|stage| {
-        traffic::small_packets(stage, STREAM)
-    })?;
-    table(
-        "TCP request/response, 1000/s",
-        Cable::Nic,
-        rounds,
-        &|stage| traffic::request_response(stage, STREAM),
-    )?;
     table(
         "round trip under load, p90, ms",
         Cable::Nic,

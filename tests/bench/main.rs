@@ -4,13 +4,15 @@
 //! Each [`system`] connects two containers on a [`stage`], and [`traffic`] takes samples there.
 //! Four commands use them:
 //!
-//! - `clock` compares samples that were taken one after the other: `clock.rs`, `pods.rs`,
-//!   `threads.rs`.
+//! - `clock` compares samples that were taken one after the other: `clock.rs`, `applications.rs`,
+//!   `full_node.rs`, `pods.rs`, `threads.rs`.
 //! - `instructions` runs `count` in emulated machines, and compares with the repository.
 //! - `count` takes samples where the clock counts instructions. Both are in `instructions.rs`.
 //! - `internet` measures over lossy, high-latency links: `internet.rs`.
 
+mod applications;
 mod clock;
+mod full_node;
 mod instructions;
 mod internet;
 mod pods;

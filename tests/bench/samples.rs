@@ -20,6 +20,24 @@ impl Pairs {
         Ok(())
     }
 
+    /// Takes `rounds` pairs of samples that have several figures. Returns the pairs of each figure.
+    pub(crate) fn take_several<const N: usize>(
+        rounds: usize,
+        mut sample: impl FnMut(usize) -> Result<[f64; N]>,
+    ) -> Result<[Self; N]> {
+        let mut all = std::array::from_fn(|_| Self::default());
+        for round in 0..rounds {
+            let first = round % 2;
+            let mut pair = [[0.0; N]; 2];
+            pair[first] = sample(first)?;
+            pair[1 - first] = sample(1 - first)?;
+            for (figure, pairs) in all.iter_mut().enumerate() {
+                pairs.0.push(pair.map(|side| side[figure]));
+            }
+        }
+        Ok(all)
+    }
+
     /// The medians of the system, the reference and their ratios, and the interquartile range of
     /// the ratios.
     pub(crate) fn summary(&self) -> String {

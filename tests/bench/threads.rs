@@ -49,6 +49,14 @@ fn measure(rounds: usize) -> Result<Pairs> {
 
 fn slow_routers(threads: usize) -> Result<Stage> {
     let mut stage = Stage::new()?;
+    for host in &mut stage.hosts {
+        // The quota would not apply to `SCHED_RR`.
+        host.set_under(&[
+            "setpriv",
+            "--bounding-set=-sys_nice",
+            "--inh-caps=-sys_nice",
+        ]);
+    }
     encrypted(&mut stage, &["--threads", &threads.to_string()])?;
     for host in &stage.hosts {
         let mut limited = 0;

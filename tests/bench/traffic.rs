@@ -166,54 +166,6 @@ pub(crate) fn slow_round_trip(stage: &Stage, end: Instant) -> Result<f64> {
     ))
 }
 
-/// Sends UDP datagrams with 64 bytes of payload as fast as possible. Returns how many thousands
-/// arrive per second.
-pub(crate) fn small_packets(stage: &Stage, time: Duration) -> Result<f64> {
-    let [near, far] = [0, 1].map(|side| {
-        let container = &stage.containers[side];
-        container
-            .netns()
-            .run(|| Ok(UdpSocket::bind((container.address(), 0))?))
-    });
-    let (near, far) = (near?, far?);
-    near.connect(far.local_addr()?)?;
-    far.set_read_timeout(Some(Duration::from_millis(50)))?;
-    let end = deadline::now() + time;
-    let mut arrived = 0;
-    std::thread::scope(|scope| {
-        scope.spawn(|| while deadline::now() < end && near.send(&[1; 64]).is_ok() {});
-        // The backlog does not count, but it must drain before the next sample.
-        while far.recv(&mut [0; 64]).is_ok() {
-            arrived += u32::from(deadline::now() < end);
-        }
-    });
-    Ok(f64::from(arrived) / time.as_secs_f64() / 1e3)
-}
-
-/// Exchanges one byte at a time on a TCP connection, like netperf's `TCP_RR`. Returns thousands of
-/// exchanges per second.
-pub(crate) fn request_response(stage: &Stage, time: Duration) -> Result<f64> {
-    let (mut near, far) = connect(stage)?;
-    near.set_read_timeout(Some(STREAM_TIMEOUT))?;
-    std::thread::scope(|scope| {
-        scope.spawn(|| {
-            while (&far)
-                .read_exact(&mut [0])
-                .and_then(|()| (&far).write_all(&[1]))
-                .is_ok()
-            {}
-        });
-        let (begin, mut exchanges) = (deadline::now(), 0);
-        while begin.elapsed() < time {
-            near.write_all(&[1])?;
-            near.read_exact(&mut [0])?;
-            exchanges += 1;
-        }
-        near.shutdown(Shutdown::Write)?;
-        Ok(f64::from(exchanges) / begin.elapsed().as_secs_f64() / 1e3)
-    })
-}
-
 /// Sends `count` pings, or as many as fit before `end`. Returns the RTT of each, or `None` if it is
 /// lost.
 fn pings(

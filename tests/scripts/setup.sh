@@ -233,6 +233,11 @@ if [ "$part" = test-all ] && command -v apt-get >/dev/null; then
   unpack /opt/weft-tests/lan usr/sbin/sshd openssh-server openssh-client keepalived dnsmasq-base \
     avahi-daemon mdns-scan cyclonedds-tools
 fi
+if [ "$part" = bench ] && command -v apt-get >/dev/null; then
+  postgres=$(apt-cache depends postgresql | sed -n 's/.*Depends: postgresql-\([0-9]*\)$/\1/p')
+  unpack /opt/weft-tests/bench usr/bin/wrk wrk nginx redis-server redis-tools \
+    "postgresql-$postgres" "postgresql-client-$postgres"
+fi
 
 # Installs a tool from conda-forge, and links it into Cargo's directory of binaries. Fails without
 # micromamba.

@@ -38,7 +38,7 @@ pub fn raw_socket(protocol: i32) -> std::io::Result<OwnedFd> {
 }
 
 /// Clock ticks per second, the unit of CPU time in `/proc`.
-pub(crate) fn clock_ticks() -> f64 {
+pub fn clock_ticks() -> f64 {
     // SAFETY: sysconf reads a constant.
     let ticks = unsafe { libc::sysconf(libc::_SC_CLK_TCK) };
     if ticks > 0 { ticks as f64 } else { 100.0 }
