@@ -106,8 +106,8 @@ pub(crate) fn relays(status: &Status, peer: &Peer) -> Vec<String> {
         .collect()
 }
 
-/// Formats the table of all hosts, with the path to each. This host comes first, and then the peers
-/// with the worst problems.
+/// Formats the table of all hosts, with the datapath or the relay to each. This host comes first,
+/// and then the peers with the worst problems.
 pub(super) fn peers(status: &Status) -> String {
     let mut peers: Vec<_> = status.peers.iter().collect();
     let worst = |peer: &Peer| peer.problems.iter().map(|problem| problem.severity).max();
@@ -138,7 +138,7 @@ pub(super) fn peers(status: &Status) -> String {
         let path = match &peer.via {
             _ if !peer.reachable => "none".to_owned(),
             Some(relay) => format!("via {}", nickname(status, relay)),
-            None => "direct".to_owned(),
+            None => or_nothing(peer.datapath),
         };
         table.row([
             peer.nickname.clone(),

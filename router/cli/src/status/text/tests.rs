@@ -184,11 +184,15 @@ fn each_section_has_a_table() {
     assert_eq!(connections(&status()), expected);
     let expected = "  NICKNAME  ID                ADDRESS      ROLE    PATH       VERSION
   host1     8c1f0a3be27d9954  -            admin   local      0.1.0
-  host2     1111222233334444  10.47.255.0  member  direct     0.1.0
+  host2     1111222233334444  10.47.255.0  member  sleeve     0.1.0
   host5     5555666677778888  10.47.255.0  admin   via host2  0.1.0
   host6     9999aaaabbbbcccc  10.47.255.0  member  none       0.1.0
 ";
-    assert_eq!(peers(&status()), expected);
+    let mut direct = status();
+    for peer in &mut direct.peers {
+        peer.datapath = Some(Datapath::Sleeve);
+    }
+    assert_eq!(peers(&direct), expected);
     let mut hidden = status();
     hidden.peers[0].exposed = false;
     assert_eq!(peers(&hidden).matches("(10.47.255.0)").count(), 1);
