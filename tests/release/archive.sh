@@ -202,6 +202,34 @@ END
   echo "ok      a Compose service behind a VIP, on a LAN"
 }
 
+# host3 is the DNS server of the LAN. host1 is configured with it, and host2 has it as a fallback.
+names_on_the_host() {
+  local action before
+  local state='readlink /etc/resolv.conf; cat /etc/resolv.conf /run/systemd/resolve/resolv.conf'
+  local others='resolvectl flush-caches; timeout 1 getent ahostsv4 wiki.example.org'
+  local ours='timeout 10 sh -c "until ping -c 1 -W 1 db.weft.internal; do sleep 0.2; done"'
+  local apply='>>/etc/systemd/resolved.conf; systemctl restart systemd-resolved'
+  three_hosts_on_a_lan
+  on host3 "echo 192.0.2.80 wiki.example.org >>/etc/hosts"
+  on host3 "echo DNSStubListenerExtra=192.0.2.3 $apply"
+  on host1 "echo DNS=192.0.2.3 $apply"
+  on host2 "echo FallbackDNS=192.0.2.3 $apply"
+  before=$(on host1 "$state")
+  follow < <(section 'Linux hosts')
+  expect host2 "$others"
+  expect host3 "$ours"
+  for action in true 'systemctl restart systemd-resolved' 'systemctl restart weft' reboot \
+    'systemctl stop systemd-resolved; systemctl restart weft; systemctl start systemd-resolved'; do
+    if [ "$action" = reboot ]; then reboot host1; else expect host1 "$action"; fi
+    expect host1 "$ours; $others"
+    [ "$(on host1 "$state")" = "$before" ] || fail "after $action" "$(on host1 "$state")"
+  done
+  expect host1 "systemctl kill --signal=STOP weft; $others; systemctl kill --signal=CONT weft"
+  expect host1 "weft uninstall --yes; $others"
+  expect host1 '! { resolvectl; systemctl list-units --all; ls /etc/systemd/system; } | grep weft'
+  echo "ok      the host resolves Weft's names through systemd-resolved, and others as before"
+}
+
 use_system busybox
 busybox=$image
 [ $# -gt 0 ] || set -- busybox bookworm trixie
@@ -221,4 +249,6 @@ for system; do
     use_system "$system" docker.io docker-cli docker-compose curl
   fi
   compose
+  use_system "$system" systemd-resolved
+  names_on_the_host
 done

@@ -28,7 +28,8 @@ use_system() { # SYSTEM [PACKAGE...]
   else
     mmdebstrap --quiet --variant=essential --include="$packages" "$1" "$new"
     echo "hosts: myhostname files dns" >"$new/etc/nsswitch.conf"
-    truncate --size=0 "$new"/etc/{machine-id,resolv.conf}
+    truncate --size=0 "$new/etc/machine-id"
+    [ -L "$new/etc/resolv.conf" ] || truncate --size=0 "$new/etc/resolv.conf"
     chroot "$new" sh -ec 'mkdir -p /root/.ssh; cd /root/.ssh
       ssh-keygen -q -t ed25519 -N "" -f id_ed25519
       cp id_ed25519.pub authorized_keys
@@ -53,7 +54,7 @@ init() { # DIRECTORY
   cp -a /dev/{null,zero,full,random,urandom,tty} dev/
   mount --mkdir -t devpts -o ptmxmode=666 devpts dev/pts
   ln -s pts/ptmx dev/ptmx
-  mkdir old
+  mkdir -p old
   pivot_root . old
   hash -r
   umount -l old
@@ -68,6 +69,25 @@ boot() { # HOST: starts a copy of $image
   mount -t overlay -o "lowerdir=$image,upperdir=$dir/changes,workdir=$dir/work" overlay "$dir/root"
   echo "$1" >"$dir/root/etc/hostname"
   cp "$hosts/running/names" "$dir/root/etc/hosts"
+  power_on "$1"
+}
+
+# The network namespace stays, so this deletes the bridge.
+reboot() { # HOST
+  end_processes "$cgroup/$1"
+  ip -n "$1" link delete weft
+  rmdir "$cgroup/$1" && mkdir "$cgroup/$1"
+  power_on "$1"
+}
+
+end_processes() { # CGROUP
+  echo 1 >"$1/cgroup.kill"
+  while grep -q 'populated 1' "$1/cgroup.events"; do sleep 0.1; done
+  find "$1" -mindepth 1 -type d -delete
+}
+
+power_on() { # HOST
+  local dir=$hosts/running/$1
   pid_of[$1]=$(head -n 1 <(
     echo 0 >"$cgroup/$1/cgroup.procs"
     exec nsenter --net="/run/netns/$1" unshare --mount --uts --ipc --cgroup --pid --fork \
@@ -88,9 +108,7 @@ copy() { cp "${@:2}" "$hosts/running/$1/root/root/"; } # HOST FILE...: into root
 
 # Removes all hosts and networks.
 power_off() {
-  echo 1 >"$cgroup/cgroup.kill"
-  while grep -q 'populated 1' "$cgroup/cgroup.events"; do sleep 0.1; done
-  find "$cgroup" -mindepth 1 -type d -delete
+  end_processes "$cgroup"
   ip -all netns delete
   if mountpoint -q "$hosts/running"; then umount --lazy "$hosts/running"; fi
   pid_of=()
