@@ -36,13 +36,17 @@ fn demo(fabric: &Fabric, terminal: &mut Terminal) -> Result<()> {
     quick_start(&hosts, terminal)?;
     terminal.check(&hosts[2], "weft status", "is healthy")?;
 
-    terminal.step("Containers reach each other by name")?;
+    terminal.step("Containers reach each other by name; host2 captures through pcap")?;
+    terminal.run(&hosts[1], "weft init --capture pcap")?;
     start_containers("app", &hosts[..1], terminal)?;
     start_containers("db", &hosts[1..2], terminal)?;
     terminal.check(&hosts[1], "ip netns exec db ping -c 1 app", "bytes from")?;
 
     terminal.step("A capture on the LAN shows only ciphertext")?;
     capture(fabric, &hosts[0], terminal)?;
+
+    terminal.step("Two hosts trust their LAN, and use kernel VXLAN while it works")?;
+    datapaths(fabric, &hosts, terminal)?;
 
     terminal.step("A policy lets only app reach db")?;
     start_containers("web", &hosts, terminal)?;
@@ -86,6 +90,30 @@ fn capture(fabric: &Fabric, host: &Machine, terminal: &Terminal) -> Result<()> {
         "frames with these words: {} of {} in app, {} of {} on the LAN",
         container.marked, container.frames, lan.marked, lan.frames
     ))
+}
+
+fn datapaths(fabric: &Fabric, hosts: &[Machine], terminal: &Terminal) -> Result<()> {
+    const LIST: &str = "weft peer list | grep host2";
+    const REQUEST: &str = "ip netns exec app curl -m 2 db";
+    terminal.check(&hosts[0], LIST, " sleeve ")?;
+    // Some kernels forbid these payload writes in a user namespace.
+    let trial = "nft --check 'table ip trial { chain trial { ip ttl set 1; }; }'";
+    if hosts[0].run(trial, "")?.code != 0 {
+        return terminal.note("skipped: on this kernel, fastpath needs root or sudo");
+    }
+    for host in &hosts[..2] {
+        terminal.run(host, "weft init --trusted-subnets 192.0.2.0/24")?;
+    }
+    terminal.check(&hosts[0], LIST, " fastpath ")?;
+    terminal.check(&hosts[0], REQUEST, "hello from db")?;
+
+    terminal.note("the LAN blocks VXLAN's port")?;
+    fabric.block_udp(&[6784])?;
+    terminal.check(&hosts[0], REQUEST, "hello from db")?;
+    terminal.check(&hosts[0], LIST, " sleeve ")?;
+
+    terminal.note("the port opens again")?;
+    fabric.heal()
 }
 
 fn fail_over(fabric: &Fabric, hosts: &[Machine], terminal: &Terminal) -> Result<()> {
