@@ -14,6 +14,7 @@ TESTED := $(PLAIN) --config $(CURDIR)/.cargo/optimised.toml
 OPTIMISED := $(or $(WEFT_BIN),$(TARGET)/release/weft)
 CARGO_TEST := MAKEFLAGS= RUST_LIB_BACKTRACE=0 $(CARGO) test --no-fail-fast
 RUN_TESTS := $(CARGO_TEST) $(TESTED)
+PROGRESS := tests/scripts/progress.sh
 IN_PARALLEL := --no-print-directory --keep-going --jobs=2 --output-sync
 # Tests on real hosts mostly wait, so more of them run at once than there are CPUs.
 THREADS ?= 10
@@ -61,7 +62,8 @@ demo-sites: setup-demo-sites demos
 	@tests/scripts/as-root.sh $(TARGET)/debug/datacenters
 
 demos:
-	$(CARGO) build $(PLAIN) --bin weft --bin hosts --bin playground --bin datacenters
+	@$(PROGRESS) "Compiling, which takes a few minutes the first time" \
+	  $(CARGO) build $(PLAIN) --bin weft --bin hosts --bin playground --bin datacenters
 
 ## development binaries in target/debug: quick to build, not for installing or measuring
 build: setup
@@ -81,9 +83,10 @@ unit: setup
 
 ## tier 1, minutes: unit tests, and each main feature on real hosts
 test: setup-test
-	@echo "Compiling, which takes a few minutes the first time"
-	@$(CARGO) build --quiet $(PLAIN) --bin weft --bin weft-net
-	@$(CARGO) test --quiet $(PLAIN) --no-run --lib --bins $(addprefix --test=,$(QUICK_ON_HOSTS))
+	@$(PROGRESS) "Compiling, which takes a few minutes the first time" \
+	  $(CARGO) build $(PLAIN) --bin weft --bin weft-net
+	@$(PROGRESS) "Compiling the tests" \
+	  $(CARGO) test $(PLAIN) --no-run --lib --bins $(addprefix --test=,$(QUICK_ON_HOSTS))
 	@tests/scripts/total.sh $(TARGET) $(MAKE) $(IN_PARALLEL) quick-others quick-on-hosts
 
 ## tier 2, before a merge: also every real-host test and the long simulations

@@ -1,7 +1,7 @@
 #!/bin/sh
 # static.sh [ARCH]: builds all binaries, optimised and statically linked, into
 # target/static/ARCH/bin. ARCH is x86_64 or aarch64, and defaults to this machine's.
-#   ONLY_ARCHIVE=1   leaves out weft-kube, and downloads no second compiler to make weft-net smaller
+#   ONLY_ARCHIVE=1   leaves out weft-kube, and the second build that makes weft-net smaller
 set -eu
 root=$(cd "$(dirname "$0")/.." && pwd)
 arch=${1:-$(uname -m)}
@@ -14,25 +14,26 @@ rm -rf "${work:?}/bin" && mkdir "$work/bin"
 build() { # TARGET PROFILE "PROGRAM..." FLAG...
   target=$1 profile=$2 programs=$3
   shift 3
-  cargo build --quiet --locked --target "$target" --target-dir "$work/build" \
+  tests/scripts/progress.sh "Compiling for $arch: $programs" \
+    cargo build --locked --target "$target" --target-dir "$work/build" \
     --profile "$profile" --bins "$@"
   for program in $programs; do
     "$arch-linux-gnu-strip" -o "$work/bin/$program" "$work/build/$target/$profile/$program"
   done
 }
-echo "static.sh: building for $arch"
-build "$triple" release "weft weft-docker weft-connectivity" \
-  -p weft-cli -p weft-docker -p weft-connectivity
+build "$triple" release "weft weft-docker weft-connectivity weft-net" \
+  -p weft-cli -p weft-docker -p weft-connectivity -p weft-cni
 [ -n "${ONLY_ARCHIVE:-}" ] || build "$triple" cni weft-kube -p weft-kube
 
 # The plugin is started for every pod, so it is built for size and with musl: 0.5 MB; with glibc it
 # is three times that.
 musl=$arch-unknown-linux-musl
 largest=1000
-if has_target "$musl"; then
+if [ -n "${ONLY_ARCHIVE:-}" ]; then
+  musl=
+elif has_target "$musl"; then
   (export RUSTFLAGS="$flags" && build "$musl" cni weft-net -p weft-cni)
-elif [ -z "${ONLY_ARCHIVE:-}" ] && [ "$arch" = "$(uname -m)" ] &&
-  packages/musl.sh "$work/musl" 2>"$work/musl.log"; then
+elif [ "$arch" = "$(uname -m)" ] && packages/musl.sh "$work/musl" 2>"$work/musl.log"; then
   (
     export RUSTFLAGS="$flags" RUSTC="$work/musl/rustc" RUSTC_BOOTSTRAP=1
     build "$musl" cni weft-net -p weft-cni -Z build-std=std,panic_abort -Z build-std-features=

@@ -7,8 +7,8 @@ export WEFT_NOT_RUN=${log%/*}/not-run.txt
 shift
 : >"$WEFT_NOT_RUN"
 
-echo "Testing, with the output in ${log#"$PWD"/}"
-"$@" &>"$log"
+"$(dirname "$0")/progress.sh" "Testing, with the output in ${log#"$PWD"/}" \
+  sh -c '"$@" 2>&1' sh "$@" >"$log"
 status=$?
 
 if [ $status != 0 ]; then
