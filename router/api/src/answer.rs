@@ -100,6 +100,29 @@ pub enum Answer<T = Response> {
     Refused(ApiError),
 }
 
+impl Answer {
+    /// Encodes the answer. This is not generic, so only this crate compiles the large serializers.
+    ///
+    /// # Errors
+    /// If a path is not UTF-8.
+    pub fn to_json(&self) -> serde_json::Result<Vec<u8>> {
+        serde_json::to_vec(self)
+    }
+
+    /// Encodes a status, a report or an error without its envelope.
+    ///
+    /// # Errors
+    /// If a path is not UTF-8.
+    pub fn to_document(&self) -> serde_json::Result<Vec<u8>> {
+        match self {
+            Self::Done(Response::Status(status)) => serde_json::to_vec(status),
+            Self::Done(Response::Report(report)) => serde_json::to_vec(report),
+            Self::Done(other) => serde_json::to_vec(other),
+            Self::Refused(error) => serde_json::to_vec(error),
+        }
+    }
+}
+
 impl From<Result<Response, ApiError>> for Answer {
     fn from(result: Result<Response, ApiError>) -> Self {
         match result {

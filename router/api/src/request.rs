@@ -465,6 +465,14 @@ pub fn attachment_id(netns_inode: u64) -> String {
 }
 
 impl Request {
+    /// Decodes a request. This is not generic, so only this crate compiles the large deserializer.
+    ///
+    /// # Errors
+    /// A usage error if it is malformed, or has a verb or a field that this version lacks.
+    pub fn from_json(json: &[u8]) -> Result<Self, ApiError> {
+        serde_json::from_slice(json).map_err(ApiError::undecodable)
+    }
+
     /// Returns the router's timeout for this request. The client's timeout is slightly longer.
     #[expect(
         clippy::wildcard_enum_match_arm,

@@ -9,10 +9,11 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use axum::extract::{DefaultBodyLimit, State, rejection::JsonRejection};
+use axum::extract::{DefaultBodyLimit, State, rejection::BytesRejection};
+use axum::http::{StatusCode, header::CONTENT_TYPE};
 use axum::response::{IntoResponse, Response as HttpResponse};
 use axum::routing::{get, post};
-use axum::{Json, Router, http::StatusCode};
+use axum::{Router, body::Bytes};
 use nix::sys::socket::SockType;
 use tokio::sync::{mpsc, oneshot};
 use tokio::{net::UnixListener, time::timeout};
@@ -86,28 +87,33 @@ impl Api {
 pub(crate) type CallQueue = State<mpsc::Sender<IncomingCall>>;
 
 /// `POST /v1/call`.
-async fn call(
-    State(calls): CallQueue,
-    request: Result<Json<Request>, JsonRejection>,
-) -> HttpResponse {
+async fn call(State(calls): CallQueue, body: Result<Bytes, BytesRejection>) -> HttpResponse {
+    let request = body
+        .map_err(|rejection| ApiError::undecodable(rejection.body_text()))
+        .and_then(|body| Request::from_json(&body));
     let result = match request {
-        Ok(Json(Request::Attach(_) | Request::CniAdd(_))) => Err(ApiError::usage(
+        Ok(Request::Attach(_) | Request::CniAdd(_)) => Err(ApiError::usage(
             "this request requires namespace file descriptors; send it to the attach socket",
         )),
-        Ok(Json(request)) => ask(&calls, request, None).await,
-        Err(rejection) => Err(ApiError::undecodable(rejection.body_text())),
+        Ok(request) => ask(&calls, request, None).await,
+        Err(error) => Err(error),
     };
-    let code = result.as_ref().map_or_else(http_status, |_| StatusCode::OK);
-    (code, Json(Answer::from(result))).into_response()
+    respond(result, Answer::to_json)
 }
 
 /// `GET /v1/status` and `GET /v1/report`, for clients such as curl.
 async fn document(State(calls): CallQueue, request: Request) -> HttpResponse {
-    match ask(&calls, request, None).await {
-        Ok(Response::Status(status)) => Json(status).into_response(),
-        Ok(Response::Report(report)) => Json(report).into_response(),
-        Ok(other) => Json(other).into_response(),
-        Err(error) => (http_status(&error), Json(error)).into_response(),
+    respond(ask(&calls, request, None).await, Answer::to_document)
+}
+
+fn respond(
+    result: Result<Response, ApiError>,
+    encode: fn(&Answer) -> serde_json::Result<Vec<u8>>,
+) -> HttpResponse {
+    let code = result.as_ref().map_or_else(http_status, |_| StatusCode::OK);
+    match encode(&result.into()) {
+        Ok(json) => (code, [(CONTENT_TYPE, "application/json")], json).into_response(),
+        Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
     }
 }
 

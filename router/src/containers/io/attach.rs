@@ -138,12 +138,12 @@ async fn pass_on(
 
 /// Decodes a request, which must be an attach request.
 fn decode(body: &[u8]) -> Result<Request, ApiError> {
-    match serde_json::from_slice(body) {
+    match Request::from_json(body) {
         Ok(request @ (Request::Attach(_) | Request::CniAdd(_))) => Ok(request),
         Ok(_) => Err(ApiError::usage(
             "only requests to attach a container can be sent to the attach socket",
         )),
-        Err(error) => Err(ApiError::undecodable(error)),
+        Err(error) => Err(error),
     }
 }
 
@@ -177,7 +177,7 @@ fn checked(descriptors: Vec<OwnedFd>) -> Result<Descriptors, ApiError> {
 }
 
 async fn send(stream: &UnixStream, result: Result<Response, ApiError>) -> io::Result<usize> {
-    let body = serde_json::to_vec(&Answer::from(result))?;
+    let body = Answer::from(result).to_json()?;
     let parts = [IoSlice::new(&body)];
     let send = || {
         let flags = MsgFlags::MSG_NOSIGNAL;
