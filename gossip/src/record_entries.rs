@@ -180,15 +180,21 @@ impl RecordEntries {
         &mut self,
         entries: impl IntoIterator<Item = (F::Id, F)>,
     ) -> bool {
-        let new: BTreeMap<EntryKey, Blob> = entries
+        let encoded = entries
             .into_iter()
             .map(|(id, entry)| (EntryKey::new::<F>(&id), encode(&entry)))
             .collect();
+        self.set_kind(F::KIND, encoded)
+    }
+
+    /// The part of [`Self::set_all`] that need not be compiled for each caller.
+    fn set_kind(&mut self, kind: u16, entries: Vec<(EntryKey, Blob)>) -> bool {
+        let new = BTreeMap::from_iter(entries);
         let new = new.iter().map(|(key, value)| RawEntry::new(key, value));
-        let changed = self.of_kind(F::KIND).ne(new.clone());
+        let changed = self.of_kind(kind).ne(new.clone());
         if changed {
-            let lower = self.iter().take_while(|entry| entry.kind < F::KIND);
-            let higher = self.iter().skip_while(|entry| entry.kind <= F::KIND);
+            let lower = self.iter().take_while(|entry| entry.kind < kind);
+            let higher = self.iter().skip_while(|entry| entry.kind <= kind);
             *self = Self::pack(&Vec::from_iter(lower.chain(new).chain(higher)));
         }
         changed
