@@ -79,7 +79,7 @@ UNIT := $(if $(CRATE),-p $(CRATE) -p weft-bench -p weft-cni -p weft-docker \
   --lib,$(PLAIN) --lib --bins)
 ## unit and property tests; CRATE=weft-ipam for one library, ONLY=ring for some of its tests
 unit: setup
-	$(CARGO) test $(UNIT) --no-fail-fast -- --quiet $(ONLY)
+	CARGO_INCREMENTAL=1 $(CARGO) test $(UNIT) --no-fail-fast -- --quiet $(ONLY)
 
 ## tier 1, minutes: unit tests, and each main feature on real hosts
 test: setup-test
