@@ -176,11 +176,16 @@ impl SubnetRules<'_> {
                 ip.name("clients"),
                 Set::addresses(ip, subnets.clients.keys()),
             );
-            let remote = targets
-                .iter()
-                .filter(|(prefix, target)| target.is_remote() && IpVersion::of(prefix.addr()) == ip)
-                .map(|(prefix, _)| *prefix);
-            table.add_set(ip.name("remote"), Set::ranges(ip.key(), &intervals(remote)));
+            let (remote, mut near): (Vec<IpNet>, Vec<IpNet>) = targets
+                .keys()
+                .filter(|prefix| IpVersion::of(prefix.addr()) == ip)
+                .partition(|prefix| targets[prefix].is_remote());
+            // What is left wins against a wider remote subnet, for all its addresses.
+            near.retain(|network| !remote.iter().any(|subnet| network.contains(subnet)));
+            for (name, networks) in [("remote", remote), ("near", near)] {
+                let ranges = intervals(networks.into_iter());
+                table.add_set(ip.name(name), Set::ranges(ip.key(), &ranges));
+            }
 
             // Without subnet routes, the host forwards nothing from the limited interfaces, and
             // everything from the others.
@@ -644,7 +649,12 @@ fn label_port_forward(ip: IpVersion) -> Rule {
 
 /// Returns the rules for packets that come from a remote subnet by the underlay.
 fn by_nic() -> Vec<Rule> {
-    let in_transit = |ip| Rule::new("in transit").with(is_to_remote(ip)).return_();
+    let in_transit = |ip: IpVersion| {
+        Rule::new("in transit")
+            .with(is_to_remote(ip))
+            .ip_daddr_not_in(ip, &ip.name("near"))
+            .return_()
+    };
     vec![
         // An ICMP error must not label the connection that it is about.
         Rule::new("its replies take the underlay")
