@@ -15,6 +15,7 @@ if [ ! -e /etc/weft ]; then
     --site office --gateway --routed-subnets 192.168.12.0/24 quic://192.168.10.2
   [ "$failed" = 0 ] || exit
 fi
+systemctl show --property=Result,ActiveState,ExecMainStartTimestamp,ExecMainExitTimestamp weft-guard
 journalctl --boot --quiet --no-pager --unit weft-guard
 holds "the router routes to Paris" within 300 has_route
 holds "Paris answers" within 120 weft ping paris
