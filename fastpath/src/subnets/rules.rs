@@ -180,7 +180,7 @@ impl SubnetRules<'_> {
                 .keys()
                 .filter(|prefix| IpVersion::of(prefix.addr()) == ip)
                 .partition(|prefix| targets[prefix].is_remote());
-            // What is left wins against a wider remote subnet, for all its addresses.
+            // Keep the networks in which no remote subnet is the longest prefix match.
             near.retain(|network| !remote.iter().any(|subnet| network.contains(subnet)));
             for (name, networks) in [("remote", remote), ("near", near)] {
                 let ranges = intervals(networks.into_iter());

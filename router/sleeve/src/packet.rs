@@ -45,7 +45,7 @@ pub(crate) const VERSION: u8 = 2;
 /// The minimum fragment size, in bytes. If the current datagram has less room, the fragment starts
 /// a new one.
 const MIN_FRAGMENT: usize = 64;
-/// The largest rest of a datagram that is padded rather than filled with a fragment, in bytes.
+/// The maximum padding of a datagram, in bytes. More free space is filled with a fragment.
 const MAX_PADDING: usize = 2 * MIN_FRAGMENT;
 /// The maximum size of a [`Run`] in bytes; the kernel's limit is 65,507.
 const RUN_BYTES: usize = 65_000;

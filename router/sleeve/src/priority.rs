@@ -26,7 +26,7 @@ const BUSY_PERCENT: u32 = 2;
 /// The threads are starved if one waits for this percentage of the time, and together they wait
 /// [`STARVED_RATIO`] times as long as they run.
 const STARVED_PERCENT: u32 = 10;
-/// Beside the applications of `make bench`, the ratio is at most 2. On its full node, it is 15.
+/// The measured ratio is up to 2 beside nginx, Redis or PostgreSQL, and about 15 on a full node.
 const STARVED_RATIO: u32 = 3;
 const SUSPICION: Duration = Duration::from_millis(500);
 const LEASE: Duration = Duration::from_secs(4);

@@ -58,7 +58,7 @@ impl ReportedDrops {
         }
     }
 
-    /// Remembers a packet of a report that a machine has routed to a remote subnet in vain.
+    /// Records the destination of a dropped packet that was routed to a remote subnet.
     pub(crate) fn note_not_routed(&mut self, more: &Dropped, settings: &Settings, now: Instant) {
         let ranges = settings.with_ipv6(settings.range.as_slice());
         for key in more.by_subject.keys() {
