@@ -11,8 +11,8 @@ with_setting() { # NAME VALUE: edits a manifest
 
 # Without the setting that names the secret's file, nothing is encrypted. There, all routers also
 # have a list of peers.
-manifest() {
-  with_dirs "$chart/weft.yaml" |
+manifest_from() { # FILE
+  with_dirs "$1" |
     sed "s|^  # WEFT_SERVICE_POOL: .*|  WEFT_SERVICE_POOL: \"$LAN.50-$LAN.53, $LAN6:50/127\"|" |
     case $mode in
       encrypted) with_setting WEFT_THREADS 4 ;; # as on a node with four CPUs
@@ -28,6 +28,8 @@ manifest() {
       *) cat ;;
     esac
 }
+
+manifest() { manifest_from "$chart/weft.yaml"; }
 
 create_secret() {
   ours create secret generic weft --from-literal=secret="$("$programs/weft" secret generate)"

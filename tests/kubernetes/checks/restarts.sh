@@ -124,14 +124,8 @@ exchanged() { # IMAGE.tar MANIFEST SILENCE LOST: replaces the running build with
   local name
   name=$(tar -xOf "$1" manifest.json | jq -r '.[0].RepoTags[0]')
   cluster load "$1" && traffic
-  # An earlier manifest expects this setting in the ConfigMap.
-  ! encrypts ||
-    ours patch configmap weft --patch '{"data": {"WEFT_SECRET_FILE": "/etc/weft/secret"}}'
-  if [ "$2" = "$chart/weft.yaml" ]; then
-    manifest
-  else
-    with_dirs "$2"
-  fi | sed "s|image: .*|image: $name|" | kubectl create --dry-run=client -o json -f - |
+  manifest_from "$2" | sed "s|image: .*|image: $name|" |
+    kubectl create --dry-run=client -o json -f - |
     jq 'select(.kind == "DaemonSet") | del(.metadata.namespace)' | ours apply -f - && rolled_out &&
     arrived "${@:3}"
 }
