@@ -148,15 +148,10 @@ faults() {
     holds "a killed router costs pods nothing" killed 0.2 0
   fi
   if [ -n "${BEFORE:-}" ]; then
-    # That manifest may stop the old router first.
-    holds "a change to the build before breaks no stream" \
-      exchanged "$BEFORE" "${BEFORE%.tar}.yaml" 5 1000
-    # Builds before 0.1.0 have no handover, and leave bridge netfilter off. Conntrack cannot adopt a
-    # connection that is closing, so kube-proxy may drop the end of one response.
-    local pause=0.5
-    grep -q WEFT_POD_DIR "${BEFORE%.tar}.yaml" || pause=1
-    holds "the update from it pauses traffic for at most $pause s" \
-      exchanged "$image_file" "$chart/weft.yaml" $pause 100
+    holds "a rollback to the build before pauses traffic for at most 0.5 s" \
+      exchanged "$BEFORE" "${BEFORE%.tar}.yaml" 0.5 100
+    holds "the update from it pauses traffic for at most 0.5 s" \
+      exchanged "$image_file" "$chart/weft.yaml" 0.5 100
   fi
   holds "a pod with the annotation waits for the address of its predecessor, and gets it" \
     annotated_pod
