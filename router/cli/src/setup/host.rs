@@ -125,8 +125,6 @@ impl Host {
             Ok(Response::Settings(launched)) => launched,
             Ok(_) => return Err(CliError::Unexpected),
             Err(error) if error.code == ErrorCode::NoRouter => return Self::read(config),
-            // An older router rejects the verb as unknown.
-            Err(error) if error.code == ErrorCode::Usage => return Self::of_older_router(config),
             Err(error) => return Err(error.into()),
         };
 
@@ -140,21 +138,6 @@ impl Host {
         }
         host.config = ConfigFile::parse(&host.text()?, Reader::Client)
             .map_err(|(_, error)| anyhow!(error))?;
-        Ok(host)
-    }
-
-    /// Returns the settings of a router that cannot be asked for them. `weft init` and `weft join`
-    /// put them all into the config file; those of any other router would be a guess.
-    fn of_older_router(config: Option<&Path>) -> Result<Self, CliError> {
-        let host = Self::read(config)?;
-        if !host.is_configured() {
-            return Err(anyhow!(
-                "the router is too old to report its settings, and {} does not have them; \
-                 restart it with this version, or use the `weft` of its own",
-                host.path.display()
-            )
-            .into());
-        }
         Ok(host)
     }
 
