@@ -15,7 +15,7 @@ use std::time::Duration;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use weft_api::{
-    ApiError, CniAdd, CniAttached, CniName, PendingOperation, Registration, Request, RuntimeNames,
+    CniAdd, CniAttached, CniName, PendingOperation, Registration, Request, RuntimeNames,
     network_name,
 };
 
@@ -244,32 +244,16 @@ fn attach(
     }
 
     let attached = verbs::attach(system, add.clone(), namespace)?;
-    if let Err(error) = register(&name.container, registration, system) {
+    let register = Request::Register {
+        id: name.container.clone(),
+        registration: registration.clone(),
+    };
+    if let Err(error) = system.send(&register) {
         // netavark does not tear down a network whose setup has failed.
         verbs::remove(system, &PendingOperation::Del(name.clone()))?;
         return Err(error.into());
     }
     Ok((attached, status))
-}
-
-fn register(
-    id: &str,
-    registration: &Registration,
-    system: &mut impl System,
-) -> Result<Response, ApiError> {
-    let mut send = |registration| {
-        system.send(&Request::Register {
-            id: id.to_owned(),
-            registration,
-        })
-    };
-    match send(registration.clone()) {
-        Ok(response) => Ok(response),
-        Err(refusal) => {
-            let reduced = registration.for_older_router(&refusal).ok_or(refusal)?;
-            send(reduced)
-        }
-    }
 }
 
 /// Returns what Podman shows in `podman inspect`, and writes into the container's `resolv.conf`.

@@ -11,7 +11,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 pub use weft_policy::DNS_ADDRESS;
 
-use crate::{ApiError, Attachment, Health};
+use crate::{Attachment, Health};
 
 /// The domain of the containers' names: the container `web` is `web.weft.internal`.
 pub const DNS_DOMAIN: &str = "weft.internal";
@@ -58,15 +58,6 @@ pub struct Registration {
 impl Registration {
     /// The most aliases that a container can have.
     pub const ALIAS_LIMIT: usize = 256;
-
-    /// Returns what to send instead after `refusal`, if that comes from a router that does not know
-    /// `network_only`. No error code says so, but serde's message names the unknown field.
-    pub fn for_older_router(&self, refusal: &ApiError) -> Option<Self> {
-        refusal.message.contains("`network_only`").then(|| Self {
-            network_only: Vec::new(),
-            ..self.clone()
-        })
-    }
 }
 
 /// All names that a runtime has for a container, split into its full names and the fields of its

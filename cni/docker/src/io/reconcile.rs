@@ -502,17 +502,12 @@ impl Reconciler {
     }
 
     async fn send_registration(&self, entry: &mut Inspected) -> Result<(), ApiError> {
-        let mut registration = entry.registration();
-        let register = |registration| {
-            self.host.call(Request::Register {
-                id: entry.id.clone(),
-                registration,
-            })
+        let registration = entry.registration();
+        let register = Request::Register {
+            id: entry.id.clone(),
+            registration: registration.clone(),
         };
-        if let Err(refusal) = register(registration.clone()).await {
-            registration = registration.for_older_router(&refusal).ok_or(refusal)?;
-            register(registration.clone()).await?;
-        }
+        self.host.call(register).await?;
         entry.sent = Some(registration);
         Ok(())
     }
