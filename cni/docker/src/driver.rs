@@ -209,9 +209,8 @@ fn stopped_containers(pool: Pool, system: &impl System) -> Result<Vec<StoppedCon
     let cidr = pool.ip_range.to_string();
     match system.send(&Request::IpamStopped { cidr }, START_TIMEOUT) {
         Ok(Response::Stopped(stopped)) => Ok(stopped),
-        Err(error) if is_transient(&error) => Err(message(error)),
-        // An older router rejects this request. The container then gets a new address.
-        _ => Ok(Vec::new()),
+        Ok(_) => Err(unexpected()),
+        Err(error) => Err(message(error)),
     }
 }
 
