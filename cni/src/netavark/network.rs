@@ -98,10 +98,7 @@ impl Network {
 
     /// The namespace of the containers' names.
     pub(super) fn namespace(&self) -> Option<&str> {
-        // Networks that an earlier version of Weft created call the option `group`, and Podman
-        // cannot edit a stored network. Ignoring it would take their containers out of their
-        // policies.
-        self.option("namespace").or_else(|| self.option("group"))
+        self.option("namespace")
     }
 
     /// The containers' MTU in bytes; `None` for that of the router.
