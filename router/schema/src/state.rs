@@ -75,12 +75,10 @@ pub struct Launch {
     pub targets: Vec<String>,
     #[prost(string, repeated, tag = "5")]
     pub vacant_targets: Vec<String>,
-    #[prost(message, repeated, tag = "30")]
-    pub gateways: Vec<GatewayAddress>,
+    // 30 is reserved.
     #[prost(string, repeated, tag = "31")]
     pub hints: Vec<String>,
-    /// The addresses at which peers have answered, except for QUIC socket addresses. Those stay in
-    /// `gateways`, where an earlier version looks for them after a rollback.
+    /// The addresses at which peers have answered.
     #[prost(message, repeated, tag = "32")]
     pub known_addresses: Vec<KnownAddress>,
 }
@@ -92,15 +90,6 @@ pub struct KnownAddress {
     pub peer: u64,
     #[prost(string, tag = "2")]
     pub target: String,
-}
-
-/// An address at which a gateway of another site was seen.
-#[derive(Clone, PartialEq, Eq, Message)]
-pub struct GatewayAddress {
-    #[prost(fixed64, tag = "1")]
-    pub peer: u64,
-    #[prost(bytes, tag = "2")]
-    pub address: Vec<u8>,
 }
 
 /// The state of the IPAM allocator, converted in `router/ipam/src/schema.rs`.

@@ -1,14 +1,11 @@
 //! Converts the state and its parts to and from their Protocol Buffers messages
 //! (`router/schema/src/state.rs`).
 
-use std::net::SocketAddr;
-
 use ipnet::IpNet;
 use weft_api::{PodEgress, ServiceAddress, StoppedContainer, Vips};
 use weft_fastpath::MacAddr;
 use weft_gossip::schema::{Schema, Unreadable, required};
 use weft_gossip::{PeerName, codec};
-use weft_gossip::{Target, TransportKind};
 use weft_ipam::arbiter::Timestamp;
 use weft_policy::Node;
 use weft_schema::{record, state as wire};
@@ -112,45 +109,28 @@ impl Schema for Launch {
     type Wire = wire::Launch;
 
     fn to_wire(&self) -> Self::Wire {
-        let mut gateways = Vec::new();
-        let mut known_addresses = Vec::new();
-        for (peer, target) in &self.known_addresses {
-            let peer = peer.as_u64();
-            // An earlier version of Weft reads gateways only from `gateways`, so they stay there to
-            // allow a downgrade.
-            let is_gateway = target.transport() == TransportKind::Quic;
-            match target.address() {
-                Some(address) if is_gateway => gateways.push(wire::GatewayAddress {
-                    peer,
-                    address: address.to_wire(),
-                }),
-                _ => known_addresses.push(wire::KnownAddress {
-                    peer,
-                    target: target.to_string(),
-                }),
-            }
-        }
+        let known = self
+            .known_addresses
+            .iter()
+            .map(|(peer, target)| wire::KnownAddress {
+                peer: peer.as_u64(),
+                target: target.to_string(),
+            });
         Self::Wire {
             cluster_id: self.cluster_id.to_wire(),
             incarnation: self.incarnation,
             targets: self.targets.clone(),
             vacant_targets: self.vacant_targets.clone(),
-            gateways,
-            known_addresses,
+            known_addresses: known.collect(),
             hints: self.hints.iter().map(ToString::to_string).collect(),
         }
     }
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
         // An unreadable address is only one less to try.
-        let gateway = |one: wire::GatewayAddress| {
-            let address = SocketAddr::from_wire(one.address).ok()?;
-            Some((PeerName::from_u64(one.peer), Target::quic(address)))
-        };
-        let other = |one: wire::KnownAddress| {
+        let known = |one: wire::KnownAddress| {
             Some((PeerName::from_u64(one.peer), one.target.parse().ok()?))
         };
-        let others = wire.known_addresses.into_iter().filter_map(other);
         Ok(Self {
             cluster_id: Schema::from_wire(wire.cluster_id)?,
             incarnation: wire.incarnation,
@@ -161,9 +141,7 @@ impl Schema for Launch {
                 .iter()
                 .filter_map(|hint| hint.parse().ok())
                 .collect(),
-            known_addresses: others
-                .chain(wire.gateways.into_iter().filter_map(gateway))
-                .collect(),
+            known_addresses: wire.known_addresses.into_iter().filter_map(known).collect(),
         })
     }
 }
