@@ -33,8 +33,7 @@ const FAULTS: [Code; 4] = [
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Predecessor {
-    /// The names of the peers that it reached. This version only asks whether there were any; the
-    /// names are kept for earlier versions, which compare them.
+    /// The names of the peers that it reached. A trial only asks whether there were any.
     peers: BTreeSet<String>,
     /// The problems that it had, which are not held against its successor.
     problems: BTreeSet<Code>,
