@@ -23,7 +23,7 @@ use crate::keyring::{ClusterKey, Keyring};
 use crate::mesh::MeshConfig;
 use crate::peer::{BootId, Incarnation};
 
-/// The timeout of each wait. The QUIC transfer test takes 13 s on an idle, emulated ARM64 CPU.
+/// The timeout of each wait. A transfer computes for seconds in an unoptimised build.
 const LIMIT: Duration = Duration::from_secs(120);
 
 #[expect(clippy::disallowed_methods, reason = "the I/O tests run in real time")]

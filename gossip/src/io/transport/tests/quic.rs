@@ -54,8 +54,9 @@ async fn joined() -> Vec<Router> {
 #[tokio::test(flavor = "current_thread")]
 async fn two_gateways_have_a_session_over_quic_and_talk() {
     let mut routers = joined().await;
-    talk(&mut routers, 1, 0, 3_000_000).await;
-    talk(&mut routers, 0, 1, 3_000_001).await;
+    // Each entry exceeds the flow-control window.
+    talk(&mut routers, 1, 0, 1_200_000).await;
+    talk(&mut routers, 0, 1, 1_200_001).await;
     for router in &routers {
         let view = router.mesh.connections().next().unwrap();
         assert_eq!(view.transport, TransportKind::Quic);
