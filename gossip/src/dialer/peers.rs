@@ -218,18 +218,14 @@ impl Dialer {
             .or_default()
             .take_path(peer, path, now);
         for key in self.candidates_of(peer) {
-            let has_worked = matches!(key, Key::Target(_)) || self.is_last_used(&key);
             let Some(candidate) = self.candidates.get_mut(&key) else {
                 continue;
             };
             candidate.error = None;
             candidate.tried_since = None;
             candidate.reported = None;
-            // Only a proven address earns the short backoff, for when this session ends.
-            if has_worked {
-                candidate.backoff.expect_soon(now);
-            }
         }
+        self.expect_proven_soon(peer, now);
         // With a session, this cancels the planned dials that are of no use now (`next_dial`).
         self.dial_in_order(peer, true, now + self.first_delay(peer, entropy));
     }
@@ -249,7 +245,17 @@ impl Dialer {
         if let Some(lookup) = &mut self.lookup {
             lookup.end_pause(now);
         }
+        self.expect_proven_soon(peer, now);
         self.dial_in_order(peer, !has_timed_out, now + self.first_delay(peer, entropy));
+    }
+
+    /// Keeps the backoff short at the addresses where a peer has answered.
+    fn expect_proven_soon(&mut self, peer: PeerName, now: Instant) {
+        for key in self.candidates_of(peer) {
+            if matches!(key, Key::Target(_)) || self.is_last_used(&key) {
+                self.expect_soon(&key, now);
+            }
+        }
     }
 
     /// The end of the last hold-down of a path; `None` unless the path has failed.

@@ -336,15 +336,22 @@ fn a_silent_gateway_is_only_probed_unless_it_is_the_target_of_a_site_that_is_cut
     }
 }
 
-#[test]
-fn a_gateway_that_has_lost_all_links_probes_them_without_backoff() {
+/// Returns the dialer of a gateway that has just lost its only link, after a week.
+fn cut_off_gateway() -> (Dialer, Key, Instant) {
     let start = origin();
     let mut dialer = Dialer::new(lower());
     dialer.add_target("quic://192.0.2.1".parse().unwrap(), start);
     let (key, _) = dial(&mut dialer, start);
     dialer.succeeded(&key, higher(), Cost::NAT, start);
     dialer.peer_connected(higher(), path(), &mut entropy(), start);
-    dialer.peer_lost(higher(), true, &mut entropy(), start);
+    let now = start + Duration::from_hours(7 * 24);
+    dialer.peer_lost(higher(), true, &mut entropy(), now);
+    (dialer, key, now)
+}
+
+#[test]
+fn a_gateway_that_has_lost_all_links_probes_them_without_backoff() {
+    let (mut dialer, key, start) = cut_off_gateway();
     assert!(
         waits(&mut dialer, 20, start)
             .iter()
