@@ -356,7 +356,11 @@ impl Dialer {
     fn priority(&self, key: &Key, candidate: &Candidate, error: &ConnectionError) -> Priority {
         let is_target = matches!(key, Key::Target(_));
         let is_needed = self.session(key).is_none() && self.is_expected(key);
+        let awaits_line = self.awaits_line(key, candidate);
         let is_costly = candidate.is_probe && passes_only_probes(error);
+        if is_costly && awaits_line {
+            return Priority::Normal;
+        }
         if is_costly || (!is_needed && *error == ConnectionError::Secret) {
             return Priority::Speculative;
         }
@@ -367,7 +371,7 @@ impl Dialer {
         let opens_nat = key.is_quic() && (key.is_public() || candidate.cost == Cost::NAT);
         let is_main_target = is_needed && is_target && has_few_targets && candidate.peer.is_some();
         let is_silent = matches!(error, ConnectionError::Other(_));
-        if is_main_target || (is_silent && self.awaits_line(key, candidate)) {
+        if is_main_target || (is_silent && awaits_line) {
             Priority::Urgent
         } else if is_needed && (!candidate.is_probe || is_refusal(error)) {
             Priority::Normal

@@ -360,3 +360,19 @@ fn a_gateway_that_has_lost_all_links_probes_them_without_backoff() {
     let next = dialer.start_next(ConnectionId(1), dialer.due().unwrap());
     assert_eq!(next, Some((key, DialMode::FastProbe)));
 }
+
+#[test]
+fn the_only_link_is_redialled_soon_while_it_passes_only_small_packets() {
+    let (mut dialer, key, _) = cut_off_gateway();
+    for _ in 0..20 {
+        let now = dialer.due().unwrap();
+        dial(&mut dialer, now);
+        dialer.failed(
+            &key,
+            ConnectionError::PathTooSmall(1228),
+            &mut entropy(),
+            now,
+        );
+        assert!(dialer.due().unwrap() <= now + 5 * SECOND);
+    }
+}
