@@ -50,6 +50,9 @@ const REPORT_AFTER: Duration = Duration::from_secs(1);
 /// usually the first host of the cluster, which lists no peers itself. If it has lost its state,
 /// only these dials lead it back to its cluster.
 const FEW_TARGETS: usize = 3;
+/// Of this many dials to a gateway that has never answered, one also uses a spare port. The NAT may
+/// have a stale mapping for the router's own port.
+const DIALS_PER_SPARE_PORT: u8 = 16;
 
 /// Identifies a dial candidate: a target, or one address of a discovered peer.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -85,6 +88,8 @@ pub(crate) struct Candidate {
     cost: Cost,
     /// Whether it has been dialled since this host's addresses last changed.
     was_dialled: bool,
+    /// The number of dials, which wraps around.
+    dials: u8,
     /// Whether the current or last dial is a probe.
     is_probe: bool,
     /// The dial in progress.
@@ -301,6 +306,7 @@ impl Dialer {
         let candidate = self.candidates.get_mut(&key)?;
         candidate.is_probe = mode != DialMode::Handshake;
         candidate.was_dialled = true;
+        candidate.dials = candidate.dials.wrapping_add(1);
         candidate.attempt = Some(id);
         candidate.has_stale_credentials = false;
         candidate.tried_since.get_or_insert(now);
@@ -326,9 +332,10 @@ impl Dialer {
         // Each spare port takes a mapping in the NAT. The address in use is dialled only for a
         // lookup, which is about the router's own port.
         let is_promising = is_first || is_expected || candidate.backoff.has_succeeded();
+        let needs_spare = is_promising || candidate.dials.is_multiple_of(DIALS_PER_SPARE_PORT);
         if spares_no_cost && self.session(key).is_none() {
             DialMode::Handshake
-        } else if is_promising && !self.is_in_use(key) {
+        } else if needs_spare && !self.is_in_use(key) {
             DialMode::Probe
         } else {
             DialMode::ProbeWithoutSparePort

@@ -376,3 +376,21 @@ fn the_only_link_is_redialled_soon_while_it_passes_only_small_packets() {
         assert!(dialer.due().unwrap() <= now + 5 * SECOND);
     }
 }
+
+#[test]
+fn a_gateway_that_never_answered_is_probed_from_a_spare_port_now_and_then() {
+    let start = origin();
+    let mut dialer = Dialer::new(lower());
+    let addresses = [("quic://192.0.2.1".parse().unwrap(), Cost::NAT)];
+    dialer.learn(higher(), &addresses, false, &mut entropy(), start);
+    waits(&mut dialer, 20, start);
+
+    let end = dialer.due().unwrap() + 600 * SECOND;
+    let mut spare_ports = 0;
+    while let Some(now) = dialer.due().filter(|due| *due < end) {
+        let (key, mode) = dialer.start_next(ConnectionId(1), now).unwrap();
+        dialer.failed(&key, "silent".into(), &mut entropy(), now);
+        spare_ports += usize::from(mode == DialMode::Probe);
+    }
+    assert!((1..=3).contains(&spare_ports), "{spare_ports}");
+}
