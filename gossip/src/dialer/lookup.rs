@@ -60,12 +60,14 @@ impl Dialer {
         };
         let is_pending = self.needs_lookup();
         if is_pending {
-            let mut keys = self
+            let keys = self
                 .candidates
                 .keys()
                 .filter(|key| self.can_show_own_address(key));
-            let next = keys.clone().find(|key| Some(*key) > last.as_ref());
-            last = next.or_else(|| keys.next()).cloned();
+            // Peers behind one NAT have the same address, which gets only one turn.
+            let tried = last.as_ref().map(Key::target);
+            let next = keys.min_by_key(|key| (Some(key.target()) <= tried, key.target()));
+            last = next.cloned();
             if let Some(key) = &last {
                 self.waiting.set(key.clone(), Some(now));
             }

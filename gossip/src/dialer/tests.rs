@@ -394,3 +394,31 @@ fn a_gateway_that_never_answered_is_probed_from_a_spare_port_now_and_then() {
     }
     assert!((1..=3).contains(&spare_ports), "{spare_ports}");
 }
+
+#[test]
+fn peers_behind_one_nat_do_not_delay_a_lookup() {
+    let start = origin();
+    let mut dialer = Dialer::new(lower());
+    let outside = PeerName::from_u64(52);
+    let private_path = Path {
+        cost: Cost(110),
+        ..path()
+    };
+    for peer in (2..=52).map(PeerName::from_u64) {
+        let public = if peer == outside {
+            "192.0.2.2"
+        } else {
+            "192.0.2.1"
+        };
+        let addresses = [(public.parse().unwrap(), Cost::NAT)];
+        dialer.learn(peer, &addresses, false, &mut entropy(), start);
+        dialer.peer_connected(peer, private_path, &mut entropy(), start);
+    }
+    let unreached = PeerName::from_u64(99);
+    dialer.learn(unreached, &[], false, &mut entropy(), start);
+    dialer.set_behind_nat(true, start);
+    dialer.seeks_own_address = false;
+
+    waits(&mut dialer, 4, start);
+    assert_eq!(dialer.failed_addresses(outside).len(), 1);
+}
