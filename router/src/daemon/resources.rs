@@ -21,7 +21,7 @@ use crate::api::io::server::{Api, IncomingCall};
 use crate::config::{Config, Mtu};
 use crate::containers::io::attach::AttachSocket;
 use crate::reconcile::io::bridge::BridgeClaim;
-use crate::reconcile::io::taken_ports::TakenPorts;
+use crate::reconcile::io::taken_ports::{TakenPorts, unless_taken};
 use crate::status::io::http::MetricsServer;
 use weft_sleeve::io::udp::Sockets;
 
@@ -54,12 +54,8 @@ pub(super) struct HostResources {
 impl HostResources {
     /// Acquires all host resources. The error says why the router cannot run on this host.
     pub(super) async fn acquire(config: &Config, has_run_before: bool) -> anyhow::Result<Self> {
-        let mut taken = TakenPorts::find(config).wait_for_predecessor().await;
-        if !has_run_before {
-            // A first launch needs all its ports.
-            taken = TakenPorts::default();
-        }
-        let servers = LocalServers::bind(config, taken).await?;
+        TakenPorts::find(config).wait_for_predecessor().await;
+        let servers = LocalServers::bind(config, has_run_before).await?;
         let claim = BridgeClaim::take(config.bridge.as_str())?;
         let bridge: BridgeName = config.bridge.as_str().parse()?;
         let fastpath = Fastpath::new(bridge.clone())?;
@@ -77,25 +73,36 @@ impl HostResources {
             config.listen.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)),
             config.ports.mesh,
         );
+        let transport = unless_taken(listen_on(listen).await, has_run_before)?;
+        let mut taken = TakenPorts {
+            mesh: transport.is_none().then_some(listen),
+            sleeve: None,
+            metrics: config.metrics.filter(|_| servers.metrics.is_none()),
+        };
+        let mut spare = SocketAddr::new(listen.ip(), 0);
         if taken.is_address_missing() {
-            // The host does not have the configured address, so it cannot be bound.
-            listen.set_ip(Ipv4Addr::LOCALHOST.into());
+            spare.set_ip(Ipv4Addr::LOCALHOST.into());
         }
-        let spare = SocketAddr::new(listen.ip(), 0);
-        let transport = listen_on(if taken.mesh.is_some() { spare } else { listen }).await?;
+        let transport = match transport {
+            Some(transport) => transport,
+            None => listen_on(spare).await?,
+        };
         if taken.mesh.is_some() {
             // The mesh port is in use, so the listener has an ephemeral port. Accept no connections
             // there, because the firewall does not block containers from that port.
             transport.stop_listening();
         }
 
-        if taken.sleeve.is_some() {
-            listen = spare;
-        }
         let mut udp = None;
         if config.sleeve {
-            let sockets =
-                Sockets::bind(listen).with_context(|| format!("UDP {listen} cannot be bound"))?;
+            let bound = unless_taken(Sockets::bind(listen), has_run_before).transpose();
+            if bound.is_none() {
+                taken.sleeve = Some(listen);
+                listen = spare;
+            }
+            let sockets = bound
+                .unwrap_or_else(|| Sockets::bind(spare))
+                .with_context(|| format!("UDP {listen} cannot be bound"))?;
             listen.set_port(sockets.port()?);
             udp = Some(sockets);
         }
@@ -106,7 +113,7 @@ impl HostResources {
             transport,
             servers,
             udp,
-            listen,
+            listen: SocketAddr::new(spare.ip(), listen.port()),
             taken,
             mtu,
             kernel_was_clean,
@@ -136,14 +143,15 @@ pub(super) struct LocalServers {
 }
 
 impl LocalServers {
-    async fn bind(config: &Config, taken: TakenPorts) -> anyhow::Result<Self> {
+    async fn bind(config: &Config, has_run_before: bool) -> anyhow::Result<Self> {
         let api = Api::bind(&config.socket)?;
         let attach = AttachSocket::bind(&config.socket)?;
         let metrics = match config.metrics {
-            Some(address) if taken.metrics.is_none() => {
-                Some(MetricsServer::bind(address, config.bridge.as_str().parse()?).await?)
+            Some(address) => {
+                let bound = MetricsServer::bind(address, config.bridge.as_str().parse()?).await;
+                unless_taken(bound, has_run_before)?
             }
-            _ => None,
+            None => None,
         };
         Ok(Self {
             metrics,

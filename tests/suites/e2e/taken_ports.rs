@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, UnixAddr, bind, socket};
-use weft_tests::deadline::until_true;
+use weft_tests::deadline::{self, until_true};
 use weft_tests::problems::{Code, in_status};
 use weft_tests::traffic::wait_reaches;
 use weft_tests::{host, scenario};
@@ -62,5 +62,38 @@ fn a_router_serves_containers_without_its_ports_and_takes_them_back() -> Result<
         })?;
         host::settle(&mut hosts)?;
         wait_reaches(far.netns(), near.address(), SOON).map(drop)
+    })
+}
+
+#[test]
+fn a_router_starts_while_its_ports_are_taken_and_released_all_the_time() -> Result<()> {
+    const TURN: Duration = Duration::from_millis(2);
+    scenario(|fabric| {
+        let mut hosts = fabric.hosts(1)?;
+        host::mesh(&mut hosts, &ARGUMENTS)?;
+        let host = &mut hosts[0];
+        host.terminate()?;
+        let netns = host.netns().clone();
+        std::thread::scope(|scope| {
+            let restarts = scope.spawn(|| {
+                for _ in 0..10 {
+                    host.launch(&ARGUMENTS)?;
+                    host.wait_ready()?;
+                    host.kill()?;
+                }
+                Ok(())
+            });
+            netns.run(|| {
+                while !restarts.is_finished() {
+                    let tcp = ["0.0.0.0:6783", "127.0.0.1:6782"].map(TcpListener::bind);
+                    let udp = UdpSocket::bind("0.0.0.0:6783");
+                    deadline::pause(TURN);
+                    drop((tcp, udp));
+                    deadline::pause(TURN);
+                }
+                Ok(())
+            })?;
+            restarts.join().expect("the restarts do not panic")
+        })
     })
 }

@@ -52,19 +52,19 @@ impl TakenPorts {
         Self {
             mesh: self
                 .mesh
-                .filter(|address| is_unavailable(TcpListener::bind(address))),
+                .filter(|address| is_unavailable(&TcpListener::bind(address))),
             sleeve: self
                 .sleeve
-                .filter(|address| is_unavailable(Sockets::bind(*address))),
+                .filter(|address| is_unavailable(&Sockets::bind(*address))),
             metrics: self
                 .metrics
-                .filter(|address| is_unavailable(TcpListener::bind(address))),
+                .filter(|address| is_unavailable(&TcpListener::bind(address))),
         }
     }
 
-    /// Waits briefly for the mesh port, and returns the ports that remain taken. A router that
-    /// exits closes that port last, after its successor may have started.
-    pub(crate) async fn wait_for_predecessor(mut self) -> Self {
+    /// Waits briefly for the mesh port. A router that exits closes that port last, after its
+    /// successor may have started.
+    pub(crate) async fn wait_for_predecessor(mut self) {
         let wait = async {
             while self.mesh.is_some() && !self.is_address_missing() {
                 tokio::time::sleep(EXIT_INTERVAL).await;
@@ -72,7 +72,6 @@ impl TakenPorts {
             }
         };
         let _ = tokio::time::timeout(EXIT_TIMEOUT, wait).await;
-        self
     }
 
     /// Waits until one of the taken ports becomes free. Never completes if no port is taken.
@@ -144,8 +143,16 @@ pub(super) fn missing_address(address: IpAddr, setting: &str) -> Problem {
     )
 }
 
-fn is_unavailable<T>(bound: io::Result<T>) -> bool {
-    bound.is_err_and(|error| {
+/// Returns the socket that was bound; `None` if the router has to run without its address.
+pub(crate) fn unless_taken<T>(bound: io::Result<T>, has_run_before: bool) -> io::Result<Option<T>> {
+    if has_run_before && is_unavailable(&bound) {
+        return Ok(None);
+    }
+    bound.map(Some)
+}
+
+fn is_unavailable<T>(bound: &io::Result<T>) -> bool {
+    bound.as_ref().is_err_and(|error| {
         matches!(
             error.kind(),
             ErrorKind::AddrInUse | ErrorKind::AddrNotAvailable
@@ -170,9 +177,11 @@ mod tests {
             mesh: listener.local_addr().ok(),
             ..TakenPorts::default()
         };
-        assert_eq!(taken.wait_for_predecessor().await, taken);
+        taken.wait_for_predecessor().await;
+        assert_eq!(taken.still_taken(), taken);
 
         tokio::spawn(async move { drop(listener) });
-        assert_eq!(taken.wait_for_predecessor().await, TakenPorts::default());
+        taken.wait_for_predecessor().await;
+        assert_eq!(taken.still_taken(), TakenPorts::default());
     }
 }
