@@ -11,6 +11,9 @@ use crate::network::Network;
 use crate::scenario::{Block, Disruption, Lan, Step, Version};
 
 const VXLAN_PORT: u16 = 6784;
+/// The first byte of a VXLAN header (RFC 7348). The port alone does not tell, because masquerading
+/// may give it to any client.
+const VXLAN_FLAGS: u8 = 0x08;
 
 /// A readable packet of one attempt, on a link.
 #[derive(Debug)]
@@ -64,7 +67,8 @@ impl Sighting {
         };
         let is_vxlan = matches!(
             packet.transport,
-            Some(TransportSlice::Udp(udp)) if udp.destination_port() == VXLAN_PORT
+            Some(TransportSlice::Udp(udp))
+                if udp.destination_port() == VXLAN_PORT && udp.payload().starts_with(&[VXLAN_FLAGS])
         );
         Some(Self {
             attempt,
