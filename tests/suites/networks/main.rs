@@ -211,13 +211,15 @@ impl Failure {
     }
 }
 
-/// A scenario file, with the violations as comments.
+/// A scenario file, with the violations as comments. They come last, to survive in the tail of a
+/// log.
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.scenario.fmt(f)?;
         for ((symptom, flow), details) in &self.violations {
             let flow = flow.map(|flow| format!("{flow}: ")).unwrap_or_default();
             writeln!(f, "# {symptom}: {flow}{details}")?;
         }
-        self.scenario.fmt(f)
+        Ok(())
     }
 }
