@@ -219,13 +219,14 @@ impl Peer {
     }
 
     /// Returns the bridge port for frames to this peer. While no datapath is known to work, VXLAN
-    /// is used in two cases: before the first probe result, because it nearly always works, and
-    /// when sleeve is not allowed.
+    /// is used in three cases: before the first probe result, because it nearly always works,
+    /// during its hold-down, and when sleeve is not allowed.
     fn uplink(&self) -> Option<Uplink> {
+        let is_recovering = self.probe.as_ref().map(Probe::state) == Some(State::Recovering);
         match self.choice.datapath {
             Some(Datapath::Native | Datapath::Fastpath) => Some(Uplink::Fastpath),
             Some(Datapath::Sleeve(_)) => Some(Uplink::Sleeve),
-            None if self.is_untried() => Some(Uplink::Fastpath),
+            None if self.is_untried() || is_recovering => Some(Uplink::Fastpath),
             None if self.is_probed() && self.allowed.sleeve.is_err() => Some(Uplink::Fastpath),
             None => None,
         }

@@ -588,3 +588,17 @@ fn probes_that_are_due_together_leave_in_bursts() {
     scene.pass(Duration::from_millis(150));
     assert_eq!(working(&scene), 1000);
 }
+
+#[test]
+fn a_hold_down_drops_no_frames_while_sleeve_is_down() {
+    let mut scene = Scene::new(Plaintext::Everywhere, offer());
+    scene.direct = false;
+    scene.relayed = false;
+    scene.pass(Duration::from_secs(1));
+    scene.vxlan = false;
+    scene.pass(Duration::from_secs(2));
+    assert_eq!(scene.uplink(), None);
+    scene.vxlan = true;
+    scene.pass(Duration::from_millis(1100));
+    assert_eq!(scene.uplink(), Some(Uplink::Fastpath));
+}
