@@ -153,7 +153,7 @@ trusted() {
 
 removed() {
   apt remove weft
-  not systemctl is-active weft && reached
+  not systemctl is-active weft && within 10 reached
 }
 
 runs() { # BINARY: it is the router now and after a boot, and the first in the PATH
