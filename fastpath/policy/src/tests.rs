@@ -1,6 +1,9 @@
 //! Examples of policy objects and their verdicts. `weft-tests` also checks random policies against
 //! a reference model.
 
+mod incremental;
+mod limits;
+
 use serde_json::{Value, json};
 
 use super::*;
@@ -446,4 +449,72 @@ fn a_policy_near_the_size_limit_works_and_is_reported() {
     .resolve();
     assert_eq!(verdict(&policies, 1, 3, 80), "yes");
     assert!(policies.near_limit[0].contains("x/big"));
+}
+
+#[test]
+fn an_alias_gets_the_verdict_of_the_own_address() {
+    let address = |at: u8| std::net::IpAddr::from([10, 0, 0, at]);
+    for (peer, expected) in [
+        (json!({"podSelector": {}}), [true, false]),
+        (json!({"ipBlock": {"cidr": "10.0.0.2/32"}}), [true, false]),
+        (json!({"ipBlock": {"cidr": "10.0.0.128/25"}}), [false, true]),
+    ] {
+        let spec = json!({"ingress": [{"from": [peer]}]});
+        let mut policies = objects(&[(Kind::NetworkPolicy, "web", spec)]).resolve();
+        policies.add_aliases(&[(address(200), address(2))].into());
+        let allowed = [200, 201].map(|from| verdict(&policies, from, 1, 80) == "yes");
+        assert_eq!(allowed, expected, "{peer}");
+    }
+}
+
+#[test]
+fn a_rule_that_refers_to_a_missing_group_is_unsound() {
+    for rule in [
+        json!({"from": [{"namespaceSelector": {}}]}),
+        json!({"ports": [{"port": "http"}]}),
+    ] {
+        let spec = json!({"ingress": [rule]});
+        let mut policies = objects(&[(Kind::NetworkPolicy, "web", spec)]).resolve();
+        assert!(policies.is_sound());
+        policies.groups.pop();
+        assert!(!policies.is_sound(), "{rule}");
+    }
+}
+
+#[test]
+fn one_dual_stack_pod_enables_ipv6() {
+    let mut objects = objects(&[]);
+    assert!(!objects.resolve().has_ipv6());
+    objects.pods[1].addresses.insert("fd00::2".parse().unwrap());
+    assert!(objects.resolve().has_ipv6());
+}
+
+#[test]
+fn protocols_have_their_iana_numbers() {
+    assert_eq!(Protocol::ALL.map(Protocol::number), [6, 17, 132]);
+}
+
+#[test]
+fn packed_labels_keep_the_selectable_labels_and_the_named_ports() {
+    let own: ContainerLabels = [
+        ("app", "db"),
+        ("empty", ""),
+        ("note", "x,role=admin"),
+        ("x,role", "admin"),
+        ("port.weft.internal/dns", "53/udp"),
+    ]
+    .map(|(key, value)| (key.to_owned(), value.to_owned()))
+    .into();
+    let packed = PackedLabels::new(&own);
+    let unpacked: ContainerLabels = packed
+        .iter()
+        .map(|(key, value)| (key.to_owned(), value.to_owned()))
+        .collect();
+    assert_eq!(unpacked, selectable_labels(&own));
+    let dns = NamedPort {
+        name: "dns".to_owned(),
+        protocol: Protocol::Udp,
+        port: 53,
+    };
+    assert_eq!(packed.ports().collect::<Vec<_>>(), [dns]);
 }

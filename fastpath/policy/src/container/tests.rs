@@ -150,3 +150,11 @@ fn a_selector_without_effect_is_named_with_its_label() {
         assert_eq!(objects(namespace, spec).unmatched(), [expected]);
     }
 }
+
+#[test]
+fn an_unselectable_pod_keeps_an_endpoint_of_its_own() {
+    let policies = objects("", json!({})).resolve();
+    assert_eq!(policies.at([10, 0, 0, 6].into()), [5]);
+    assert_eq!(policies.endpoints[5].name, "(none)/pod");
+    assert!(!policies.endpoints[5].is_shared());
+}

@@ -231,3 +231,13 @@ fn an_invalid_spec_is_rejected_with_its_field() {
         );
     }
 }
+
+#[test]
+fn exported_policies_are_read_back_unchanged() {
+    let spec = json!({"podSelector": {}, "ingress": [{"ports": [{"port": 80}]}]});
+    let documents = ["default", "shop"]
+        .map(|namespace| policy(&json!({"name": "a", "namespace": namespace}), &spec));
+    let manifest = Manifest::read(&documents, None).unwrap();
+    let exported = Manifest::export(&manifest.policies);
+    assert_eq!(Manifest::read(&[exported], None), Ok(manifest));
+}
