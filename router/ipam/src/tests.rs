@@ -7,6 +7,7 @@ mod forgery;
 mod listed;
 mod membership;
 mod model;
+mod records;
 mod restart;
 mod ring_model;
 mod space;

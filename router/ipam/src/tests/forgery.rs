@@ -170,3 +170,23 @@ fn an_honest_cluster_works_as_well_without_admins() {
     world.assert_agreement();
     assert!(!world.live(0).owners().contains_key(&name(3)));
 }
+
+#[test]
+fn a_missed_grant_is_learned_from_a_grantor_that_has_lost_its_state() {
+    let mut world = cluster(10, 3);
+    world.release(0, "container");
+    world.partition(&[0, 0, 1]);
+    let moved = move_address(&mut world, 0, 1);
+    world.run(1_000);
+    let former = world.live(0).published();
+    world.kill(0);
+    world.hosts[0].disk = None;
+    world.start(0);
+    let now = world.now;
+    world.allocator(0).recall(former, now);
+    world.run(12_000);
+    world.heal();
+    world.run(2_000);
+    assert_eq!(world.ring(2).owner_of(moved.into()), Some(name(1)));
+    world.assert_agreement();
+}

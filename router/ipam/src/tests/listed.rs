@@ -5,8 +5,9 @@ use std::net::Ipv4Addr;
 
 use rand::RngExt;
 
-use super::world::{Reply, World};
+use super::world::{Reply, World, name};
 use crate::IpamError;
+use crate::arbiter::{Arbiter, Lease, LeaseList, Lessee, Presence, Timestamp};
 
 /// Allocates on host `at` until a call fails, and returns the addresses in order.
 fn drain(world: &mut World, at: usize) -> Vec<Ipv4Addr> {
@@ -110,4 +111,42 @@ fn the_ring_gives_a_duplicate_address_to_the_older_lease() {
     assert_eq!(world.hosts[2].conflicts, [("younger".to_owned(), address)]);
     assert_eq!(world.live(0).lookup("older").collect::<Vec<_>>(), [address]);
     world.assert_agreement();
+}
+
+fn lease(address: Ipv4Addr, since: u64) -> LeaseList {
+    let lease = Lease {
+        since: Timestamp(since),
+        lessee: Lessee::Container,
+        has_yielded: false,
+    };
+    [(address, lease)].into()
+}
+
+#[test]
+fn a_listed_address_is_lost_to_every_router_but_its_winner() {
+    let address = Ipv4Addr::new(10, 32, 0, 1);
+    let lost = |arbiter: &Arbiter| [0, 1].map(|at| arbiter.is_won_by_another(address, name(at)));
+    let mut arbiter = Arbiter::default();
+    assert_eq!(lost(&arbiter), [false, false]);
+    arbiter.set(name(0), Presence::Reachable, lease(address, 20));
+    assert_eq!(lost(&arbiter), [false, true]);
+    arbiter.set(name(1), Presence::Reachable, lease(address, 10));
+    assert_eq!(lost(&arbiter), [true, false]);
+}
+
+#[test]
+fn an_address_that_only_a_cached_record_lists_is_allocated_last() {
+    let mut world = World::mesh(44, 1, "10.32.0.0/29");
+    world.get(0, "a").unwrap();
+    let now = world.now;
+    let cached = Ipv4Addr::new(10, 32, 0, 2);
+    let mut arbiter = Arbiter::default();
+    arbiter.set(name(1), Presence::Cached, lease(cached, 10));
+    let allocator = world.allocator(0);
+    for is_new in [true, false] {
+        allocator.follow_leases(&arbiter, [cached], now);
+        assert_eq!(allocator.advance(now), is_new);
+    }
+    let expected = [3, 4, 5, 6, 2].map(|last| Ipv4Addr::new(10, 32, 0, last));
+    assert_eq!(drain(&mut world, 0), expected);
 }

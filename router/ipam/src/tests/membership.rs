@@ -89,6 +89,7 @@ fn a_removed_peer_that_comes_back_gives_nothing_out_before_it_has_heard_the_othe
             world.get(1, &format!("c{at}")).unwrap();
         }
         world.start(0);
+        assert_eq!(world.live(0).startup(), world.hosts[0].startup);
         // According to its saved state, it still owns the lowest addresses.
         world.get(0, "eager").unwrap();
         world.run(1_000);

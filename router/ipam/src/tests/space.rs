@@ -2,8 +2,8 @@
 
 use std::net::Ipv4Addr;
 
-use super::world::{Command, Reply, World};
-use crate::IpamError;
+use super::world::{Command, Reply, World, name};
+use crate::{IpamError, address::Span, ring::Ring};
 
 #[test]
 fn allocation_is_idempotent_and_takes_the_lowest_unused_address() {
@@ -258,4 +258,43 @@ fn running_out_in_a_partition_names_the_unreachable_owners() {
             "known to be full: {text}"
         );
     }
+}
+
+#[test]
+fn a_host_at_the_lease_limit_is_refused_more() {
+    let mut world = World::mesh(36, 1, "10.32.0.0/26");
+    world.ask(0, Command::Prime).unwrap();
+    let now = world.now;
+    let allocator = world.allocator(0);
+    for number in 1..10_000 {
+        allocator.adopt("external", Ipv4Addr::from_bits(number), now);
+    }
+    allocator.allocate("last", None, now).unwrap();
+    let allocated = allocator.allocate("more", None, now);
+    assert!(matches!(allocated, Err(IpamError::Refused(_))));
+    let claimed = allocator.claim("more", &[Ipv4Addr::new(10, 32, 0, 9)], now);
+    assert!(matches!(claimed, Err(IpamError::Refused(_))));
+}
+
+#[test]
+fn a_peer_is_granted_a_reserve_after_a_minute() {
+    let mut world = World::mesh(37, 1, "10.32.0.0/16");
+    world.get(0, "a").unwrap();
+    let peer = world.launch("10.32.0.0/16", None, 1, 0);
+    world.run(55_000);
+    assert!((1..4_096).contains(&world.owned(peer)));
+    world.run(40_000);
+    assert!(world.owned(peer) > 4_096);
+    world.assert_agreement();
+}
+
+#[test]
+fn compaction_merges_only_adjacent_segments() {
+    let span = |first, last| Span::new(first, last).unwrap();
+    let mut ring = Ring::divided(span(0, 63), &[0, 1, 2, 0].map(name)).unwrap();
+    ring.grant(Span::ALL, name(1), name(0));
+    let rest = ring.segments_in(span(32, 63));
+    ring.compact(name(0));
+    assert_eq!(ring.owned(name(0)), [span(0, 31), span(48, 63)]);
+    assert_eq!(ring.segments_in(span(32, 63)), rest);
 }
