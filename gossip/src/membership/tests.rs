@@ -89,6 +89,56 @@ fn name(host: u8) -> PeerName {
     PeerName::of_key(&[host; 32])
 }
 
+fn decide(ledger: &mut Ledger, decisions: Vec<Decision>) {
+    let signed = decisions.into_iter().map(|one| one.sign(&ca(), CLUSTER));
+    ledger.merge(&Vec::from_iter(signed), |_| true);
+}
+
+#[test]
+fn old_unused_tokens_are_spent_but_not_a_used_one_between_them() {
+    let mut ledger = Ledger::new(*ca().signing_key());
+    let expiring = |serial: u32| TokenTerms {
+        expires: serial.into(),
+        ..terms(serial)
+    };
+    for serial in 0..300 {
+        let before = ledger.hash;
+        decide(&mut ledger, vec![Decision::Issued(expiring(serial))]);
+        assert_ne!(ledger.hash, before, "anti-entropy would miss it");
+    }
+    let host = [7; 32];
+    let used = Decision::Authorized {
+        terms: expiring(20),
+        host,
+        nickname: "host".to_owned(),
+    };
+    decide(&mut ledger, vec![used]);
+
+    let compaction = ledger.compaction(40, |_| false);
+    assert_eq!(compaction.len(), 2, "one range on each side");
+    decide(&mut ledger, compaction);
+    for serial in 0..300 {
+        let admits = ledger.admits(terms(serial).id, &host).is_ok();
+        assert_eq!(admits, serial == 20 || serial >= 40, "token {serial}");
+    }
+}
+
+#[test]
+fn a_lapse_holds_until_a_later_one_replaces_it() {
+    let mut ledger = Ledger::new(*ca().signing_key());
+    let token = terms(2).id;
+    for (host, expected) in [(1_u8, [false, true]), (2, [true, false])] {
+        let lapse = Decision::Lapsed {
+            token,
+            number: host.into(),
+            hosts: [name(host)].into(),
+        };
+        decide(&mut ledger, vec![lapse]);
+        let admitted = [1, 2].map(|host| ledger.admits(token, &[host; 32]).is_ok());
+        assert_eq!(admitted, expected);
+    }
+}
+
 #[test]
 fn an_open_token_stays_open_while_its_gone_hosts_lapse_and_its_revoked_ones_stay_out() {
     let terms = TokenTerms {
@@ -97,12 +147,6 @@ fn an_open_token_stays_open_while_its_gone_hosts_lapse_and_its_revoked_ones_stay
     };
     let key = |host: u16| -> PublicKey { std::array::from_fn(|at| host.to_be_bytes()[at % 2]) };
     let mut ledger = Ledger::new(*ca().signing_key());
-    let decide = |ledger: &mut Ledger, decisions: Vec<Decision>| {
-        ledger.merge(
-            &Vec::from_iter(decisions.into_iter().map(|one| one.sign(&ca(), CLUSTER))),
-            |_| true,
-        );
-    };
     let nickname = "x".repeat(4_000); // Fills the ledger with few hosts.
     let is_thief = |host: u16| host % 4 == 1;
     for host in 0..1_600 {
