@@ -88,7 +88,7 @@ pub(crate) struct Candidate {
     cost: Cost,
     /// Whether it has been dialled since this host's addresses last changed.
     was_dialled: bool,
-    /// The number of dials, which wraps around.
+    /// A wrapping count of dials, for [`DIALS_PER_SPARE_PORT`].
     dials: u8,
     /// Whether the current or last dial is a probe.
     is_probe: bool,

@@ -64,7 +64,7 @@ impl Dialer {
                 .candidates
                 .keys()
                 .filter(|key| self.can_show_own_address(key));
-            // Peers behind one NAT have the same address, which gets only one turn.
+            // Round-robin over distinct addresses, because peers behind one NAT may share one.
             let tried = last.as_ref().map(Key::target);
             let next = keys.min_by_key(|key| (Some(key.target()) <= tried, key.target()));
             last = next.cloned();

@@ -40,7 +40,7 @@ const ENTRY_TIMEOUT: Duration = Duration::from_secs(2);
 const SILENT_INTERVAL: Duration = Duration::from_millis(500);
 /// The probe interval for a recovering path.
 const RECOVERY_INTERVAL: Duration = Duration::from_millis(200);
-/// The initial hold-down: how long a broken path must answer every probe before it is used again.
+/// The initial hold-down: how long a broken path must answer every probe before it is preferred.
 const FIRST_RECOVERY: Duration = Duration::from_secs(1);
 /// The longest hold-down. The hold-down doubles each time a path fails before it has been up for
 /// [`STABLE`].
