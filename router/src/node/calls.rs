@@ -25,7 +25,7 @@ use crate::containers::attachments::{Attachment, LinkKey};
 use crate::containers::names;
 use crate::peers::{Peers, Removal};
 use crate::policy::Lagging;
-use crate::reconcile::{Inspection, Pending, UpdateTracker};
+use crate::reconcile::{Inspection, KernelStatus, Pending, UpdateTracker};
 use crate::status::counters::{Document, Observations};
 use crate::status::{Overview, verdict};
 use crate::store::Durability;
@@ -81,7 +81,7 @@ impl Calls<'_> {
             Request::Metrics => Ok(self.request_counters(Document::Metrics)),
             Request::Health => Ok(self.request_counters(Document::Health)),
             Request::Settings => reject("only the daemon knows how it was launched"),
-            Request::Doctor => Ok(self.inspect(Inspection::Doctor(self.overview().doctor()))),
+            Request::Doctor => Ok(self.doctor()),
             Request::Plan => Ok(self.inspect(Inspection::Plan)),
             Request::Ping { peer, .. } => self.ping(peer),
             Request::PeerAdd { peers, replace } => self.add_targets(peers, *replace),
@@ -195,6 +195,12 @@ impl Calls<'_> {
     fn request_counters(&mut self, document: Document) -> Success {
         self.observed.counting.push((self.call.id, document));
         Success::PassedOn(Output::Data(Command::Counters))
+    }
+
+    fn doctor(&self) -> Success {
+        let diagnosis = self.overview().doctor();
+        let reported = self.updates.status().map(KernelStatus::lines);
+        self.inspect(Inspection::Doctor(diagnosis, reported.unwrap_or_default()))
     }
 
     fn inspect(&self, inspection: Inspection) -> Success {

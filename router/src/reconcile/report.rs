@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use weft_api::{ApiError, Diagnosis, Report};
+use weft_api::{ApiError, Diagnosis, Finding, Report};
 use weft_fastpath::MacAddr;
 use weft_fastpath::drops::Dropped;
 
@@ -14,8 +14,9 @@ use crate::api::CallId;
 /// plane has already filled in its own results.
 #[derive(Clone, Debug)]
 pub enum Inspection {
-    /// Append the host checks to these `weft doctor` lines.
-    Doctor(Diagnosis),
+    /// Append the host checks to these `weft doctor` lines. The findings are the part of them that
+    /// came from the reconciler, and may be out of date.
+    Doctor(Diagnosis, Vec<Finding>),
     /// List the changes needed to reach the desired state.
     Plan,
     /// Add the host checks and the planned kernel changes to this report.

@@ -43,10 +43,7 @@ fn containers_with_another_mtu_are_named_whichever_side_has_changed() -> Result<
             ensure!(wait_problem(&host, Code::ContainerMtu)?.subject == "db, web");
         }
         host.attach_with(&mut db, &["--name", "db"])?;
-        // The reconciler's report of the change may still be on its way to the control plane.
-        deadline::until("doctor names only web", Duration::from_secs(5), || {
-            doctor_names(&host, Some("web")).map(Some)
-        })?;
+        doctor_names(&host, Some("web"))?;
         host.attach_with(&mut web, &["--name", "web"])?;
         wait_ended(&host, Code::ContainerMtu)?;
         doctor_names(&host, None)?;

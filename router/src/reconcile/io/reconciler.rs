@@ -267,8 +267,8 @@ impl Reconciler {
 
     /// Adds the host checks to a diagnostic call's result, and sends the reply.
     async fn inspect(&mut self, call: CallId, mut inspection: Inspection, peers: &[IpAddr]) {
-        if let Inspection::Doctor(lines) = &mut inspection {
-            self.refresh_doctor_lines(lines).await;
+        if let Inspection::Doctor(lines, reported) = &mut inspection {
+            self.refresh_doctor_lines(lines, reported.clone()).await;
         }
         let result = inspect::answer(
             &self.fastpath,
@@ -283,7 +283,7 @@ impl Reconciler {
 
     /// Refreshes the lines of `weft doctor`, because the user may have just changed a sysctl, a
     /// route or an MTU.
-    async fn refresh_doctor_lines(&mut self, diagnosis: &mut Diagnosis) {
+    async fn refresh_doctor_lines(&mut self, diagnosis: &mut Diagnosis, before: Vec<Finding>) {
         let changed = Changed {
             settings: true,
             routes: true,
@@ -292,7 +292,6 @@ impl Reconciler {
         };
         let mut status = self.status.clone();
         apply(&mut self.fastpath, &self.desired, &changed, &mut status).await;
-        let before = self.status.lines();
         let after = status.lines();
         self.report_status(status).await;
 

@@ -17,7 +17,7 @@ pub(super) async fn answer(
     peers: &[IpAddr],
 ) -> Result<Response, ApiError> {
     match inspection {
-        Inspection::Doctor(mut lines) => {
+        Inspection::Doctor(mut lines, _) => {
             add_host_lines(&mut lines, fastpath, desired, listening, peers).await;
             Ok(Response::Doctor(lines))
         }
