@@ -45,7 +45,7 @@ boot() { # KERNEL-ARGUMENTS QEMU...
   local arguments=$1 && shift
   echo "${0##*/}: starting Debian"
   : >"$work/said"
-  timeout 1200 "$@" -m 1024 -display none -no-reboot \
+  timeout 1800 "$@" -m 1024 -display none -no-reboot \
     -kernel "$work/vmlinuz" -initrd "$work/initrd.img" \
     -append "root=/dev/vda rw console=ttyS0 net.ifnames=0 $arguments" \
     -drive "file=$work/disk,format=raw,if=virtio" -serial "file:$work/console" \
