@@ -23,9 +23,9 @@ const MACHINE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../kernels/run.sh");
 
 /// The allowed ratio of a Weft row to its recorded value.
 const TOLERANCE: f64 = 1.03;
-/// The samples of each count.
+/// The number of samples per measurement.
 const ROUNDS: usize = 5;
-/// How often a row above its limit is counted again. TCP counts vary by up to 7 % between runs.
+/// The retry limit for a row above [`TOLERANCE`]. Weft's TCP counts vary by up to 7 % between runs.
 const RECOUNTS: usize = 3;
 const STREAM: Duration = Duration::from_millis(150);
 const PINGS: u16 = 200;
