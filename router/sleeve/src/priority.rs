@@ -7,11 +7,13 @@
 //! ```text
 //!            starved               starved again
 //!   normal ──────────▶ suspected ────────────────▶ lease: real-time, within the budget
-//!          ◀──────────           ◀────────────────
-//!           SUSPICION                  LEASE
+//!          ◀──────────     ▲                         │ LEASE    ▲
+//!           SUSPICION      │      not starved        ▼          │ starved
+//!                          ╰────────────────────── probe ───────╯
 //! ```
 //!
-//! A real-time thread never waits, so only the end of a lease shows whether the host is still full.
+//! A real-time thread never waits, so only a short probe in the normal class shows whether the host
+//! is still full.
 
 use std::num::NonZero;
 use std::time::{Duration, Instant};
@@ -30,6 +32,8 @@ const STARVED_PERCENT: u32 = 10;
 const STARVED_RATIO: u32 = 3;
 const SUSPICION: Duration = Duration::from_millis(500);
 const LEASE: Duration = Duration::from_secs(4);
+/// Several time slices of the normal class, and well below 1 % of a lease, so that it spares p99.
+const PROBE: Duration = Duration::from_millis(24);
 /// The budget of all threads together, as a percentage of all CPUs.
 const HOST_PERCENT: u32 = 50;
 /// The budget of each thread. The rest is for the kernel threads that are bound to its CPU.
@@ -58,18 +62,35 @@ impl CpuTimes {
     }
 }
 
+fn total(threads: &[CpuTimes]) -> CpuTimes {
+    CpuTimes {
+        ran: threads.iter().map(|thread| thread.ran).sum(),
+        waited: threads.iter().map(|thread| thread.waited).sum(),
+    }
+}
+
 fn are_starved(threads: &[CpuTimes], period: Duration) -> bool {
-    let ran: Duration = threads.iter().map(|thread| thread.ran).sum();
-    let waited: Duration = threads.iter().map(|thread| thread.waited).sum();
+    let CpuTimes { ran, waited } = total(threads);
     let waits_long = |thread: &CpuTimes| thread.waited > period * STARVED_PERCENT / 100;
     threads.iter().any(waits_long) && waited > ran * STARVED_RATIO
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy)]
 enum State {
-    Normal { is_busy: bool },
-    Suspected { until: Instant },
-    Lease { until: Instant },
+    Normal {
+        is_busy: bool,
+    },
+    Suspected {
+        until: Instant,
+    },
+    Lease {
+        until: Instant,
+    },
+    Probe,
+    /// The first sample after a probe. The kernel counts a wait only when it has ended.
+    Verdict {
+        probe: CpuTimes,
+    },
 }
 
 /// The scheduling class that the threads should have.
@@ -101,11 +122,23 @@ impl Priority {
         let suspected = State::Suspected {
             until: now + SUSPICION,
         };
+        let lease = State::Lease { until: now + LEASE };
         self.state = match self.state {
             State::Normal { .. } if is_starved => suspected,
-            State::Suspected { .. } if is_starved => State::Lease { until: now + LEASE },
+            State::Suspected { .. } if is_starved => lease,
             State::Suspected { until } | State::Lease { until } if now < until => self.state,
-            State::Lease { .. } => suspected,
+            State::Lease { .. } => State::Probe,
+            State::Probe => State::Verdict {
+                probe: total(threads),
+            },
+            State::Verdict { mut probe } => {
+                probe.waited += total(threads).waited;
+                if are_starved(&[probe], PROBE) {
+                    lease
+                } else {
+                    suspected
+                }
+            }
             State::Normal { .. } | State::Suspected { .. } => State::Normal { is_busy },
         };
     }
@@ -130,12 +163,22 @@ impl Priority {
 
     /// Whether a lease runs. Its samples must be on time, even if a real-time thread spins.
     pub(crate) fn has_lease(&self) -> bool {
-        matches!(self.state, State::Lease { .. })
+        !matches!(self.state, State::Normal { .. } | State::Suspected { .. })
+    }
+
+    /// Whether the threads should run in the normal class, to see if the lease is still needed.
+    pub(crate) fn is_probing(&self) -> bool {
+        matches!(self.state, State::Probe)
+    }
+
+    /// Whether the threads should pause until the next sample.
+    pub(crate) fn is_over_budget(&self) -> bool {
+        self.has_lease() && !self.is_probing() && self.debt >= BURST
     }
 
     /// Whether the threads should be in the real-time class until the next sample.
     pub(crate) fn is_realtime(&self) -> bool {
-        self.has_lease() && self.debt < BURST
+        self.has_lease() && !self.is_probing() && self.debt < BURST
     }
 
     /// Returns the time until the next sample.
@@ -143,7 +186,8 @@ impl Priority {
         match self.state {
             State::Normal { is_busy: false } => IDLE_INTERVAL,
             State::Normal { is_busy: true } | State::Suspected { .. } => BUSY_INTERVAL,
-            State::Lease { .. } => LEASE_INTERVAL,
+            State::Lease { .. } | State::Verdict { .. } => LEASE_INTERVAL,
+            State::Probe => PROBE,
         }
     }
 }
@@ -215,6 +259,32 @@ mod tests {
         assert!(host.run(60, 6) > 0.75);
         host.run(4, 100);
         assert_eq!(host.run(60, 100), 0.0);
+    }
+
+    #[test]
+    fn a_host_that_stays_full_is_outside_the_class_for_less_than_one_percent() {
+        let start = Instant::now();
+        let mut priority = Priority::new(start);
+        let mut now = start;
+        let mut outside = Duration::ZERO;
+        // The thread never runs in the normal class, so its wait shows up one sample late.
+        let mut uncounted = Duration::ZERO;
+        while now < start + Duration::from_secs(105) {
+            let period = priority.interval();
+            now += period;
+            let waited = std::mem::take(&mut uncounted);
+            let mut ran = Duration::ZERO;
+            if priority.is_realtime() {
+                ran = period / 10;
+            } else {
+                uncounted = period;
+            }
+            if now > start + Duration::from_secs(5) {
+                outside += uncounted;
+            }
+            priority.handle_sample(&[CpuTimes { ran, waited }], NonZero::<u32>::MIN, now);
+        }
+        assert!(outside < Duration::from_secs(1), "{outside:?}");
     }
 
     #[test]

@@ -161,21 +161,24 @@ impl Governor {
 
     /// This thread enters the class first and leaves it last, so the others never keep it waiting.
     fn apply(&mut self) -> io::Result<()> {
-        if self.priority.has_lease() && !self.is_realtime {
+        let begins_lease = self.priority.has_lease() && !self.is_realtime;
+        // A CPU limit can change while one lease follows another.
+        if begins_lease || self.priority.is_probing() {
             let cgroups = read_to_string("/proc/thread-self/cgroup").unwrap_or_default();
             if has_small_quota(&cgroups, |path| read_to_string(path).ok()) {
                 return Err(io::Error::other("it would escape its CPU limit"));
             }
+            self.cpus = usable_cpus();
+        }
+        if begins_lease {
             sys::set_realtime(gettid(), true)?;
             self.is_realtime = true;
-            self.cpus = usable_cpus();
             tracing::debug!(cpus = self.cpus, "sleeve is starved, and takes SCHED_RR");
         }
         let threads = &self.shared.threads;
-        let is_over_budget = self.priority.has_lease() && !self.priority.is_realtime();
         threads
             .is_over_budget
-            .store(is_over_budget, Ordering::Relaxed);
+            .store(self.priority.is_over_budget(), Ordering::Relaxed);
         threads.set_realtime(self.priority.is_realtime())?;
         if !self.priority.has_lease() && self.is_realtime {
             sys::set_realtime(gettid(), false)?;
