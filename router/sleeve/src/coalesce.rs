@@ -1,8 +1,12 @@
-//! Software GRO for UDP: coalesces consecutive datagrams of a flow into one GSO frame.
+//! Software GRO: coalesces a *run*, consecutive packets of one flow, into one GSO frame.
 //!
-//! The frame crosses the bridge and its rules once, and the kernel segments it again at the
-//! destination socket. The segments are exactly the original datagrams, except for the IPv4 ID of
-//! datagrams with DF, which has no meaning (RFC 6864).
+//! The frame crosses the bridge and its rules once, and the kernel segments it again where it has
+//! to. The segments are exactly the original packets, except for the IPv4 ID of packets with DF,
+//! which has no meaning (RFC 6864).
+//!
+//! UDP is coalesced here, as it leaves the flow queues. TCP is rejoined before them (`tcp.rs`).
+
+pub(crate) mod tcp;
 
 use crate::{
     chunk::{NEEDS_CHECKSUM, VnetHeader},
@@ -12,18 +16,23 @@ use crate::{
     session::OwnedFrame,
 };
 
-/// The maximum number of datagrams per GSO frame (the kernel's `UDP_MAX_SEGMENTS`).
+/// The maximum number of packets per GSO frame (the kernel's `UDP_MAX_SEGMENTS`).
 const SEGMENTS: usize = 64;
-/// The maximum payload of a GSO frame in bytes. With its headers, the frame stays below 64 KiB.
-const PAYLOAD: usize = 65_000;
+/// The maximum payload of a GSO frame in bytes, as in Linux's TCP. With its headers, the frame
+/// stays below 64 KiB.
+const PAYLOAD: usize = 65_280;
 const UDP_HEADER: usize = 8;
 /// The offsets of the length and the checksum in the UDP header.
 const UDP_LENGTH_AT: usize = 4;
 const UDP_CHECKSUM_AT: usize = 6;
+/// The offsets of fields in the IPv4 header.
+const IPV4_ID_AT: usize = 4;
+const IPV4_FLAGS_AT: usize = 6;
+const IPV4_CHECKSUM_AT: usize = 10;
 const DONT_FRAGMENT: u16 = 0x4000;
 
-/// Writes the longest possible run at the start of `frames` to `out`, as one GSO frame. Returns the
-/// length of the run and the frame's offload metadata, or `None` if not even two frames can be
+/// Writes the longest possible UDP run at the start of `frames` to `out`, as one GSO frame. Returns
+/// the length of the run and the frame's offload metadata, or `None` if not even two frames can be
 /// coalesced.
 pub(crate) fn coalesce(frames: &[OwnedFrame], out: &mut Vec<u8>) -> Option<(usize, VnetHeader)> {
     let [(first, Some(vnet)), _, ..] = frames else {
@@ -33,10 +42,15 @@ pub(crate) fn coalesce(frames: &[OwnedFrame], out: &mut Vec<u8>) -> Option<(usiz
     let headers = ip.transport + UDP_HEADER;
     // Not zero: `can_start_run` requires a payload.
     let size = first.len() - headers;
-    let candidates = frames.iter().take(SEGMENTS.min(PAYLOAD / size)).zip(0..);
+    let candidates = frames.iter().take(max_segments(size)).zip(0..);
     let count = candidates
         .take_while(|((frame, other), number)| {
-            *other == Some(*vnet) && is_segment(frame, *number, first, &ip)
+            // The UDP checksums are equal too: an offloaded one covers only the pseudo-header.
+            *other == Some(*vnet)
+                && frame.len() == first.len()
+                && frame[ip.transport..headers] == first[ip.transport..headers]
+                && has_valid_ip_header(frame, &ip)
+                && continues_ip(frame, *number, first, &ip)
         })
         .count();
     if count < 2 {
@@ -48,60 +62,82 @@ pub(crate) fn coalesce(frames: &[OwnedFrame], out: &mut Vec<u8>) -> Option<(usiz
     for (frame, _) in &frames[..count] {
         out.extend_from_slice(&frame[headers..]);
     }
-    set_lengths(out, &ip)?;
+    let udp_length = u16::try_from(out.len() - ip.transport).ok()?;
+    put(out, ip.transport + UDP_LENGTH_AT, udp_length).ok()?;
     let offload = Offload {
         segmentation: segment::UDP,
         header_length: headers.try_into().ok()?,
         segment_size: size.try_into().ok()?,
         ..(*vnet).into()
     };
+    update_headers(out, UDP_CHECKSUM_AT)?;
     Some((count, offload.into()))
 }
 
-/// Whether the frame is one whole, untagged unicast UDP datagram with an offloaded checksum. A
-/// complete checksum might be wrong, and segmentation would replace it with a correct one.
+/// Whether the frame is one whole UDP datagram with an offloaded checksum. A complete checksum
+/// might be wrong, and segmentation would replace it with a correct one.
 fn can_start_run(frame: &[u8], ip: &IpHeader<'_>, offload: Offload) -> bool {
-    let is_length_from = |field, start| {
-        get(frame, field).is_ok_and(|length| start + usize::from(length) == frame.len())
-    };
-    let (length_field, counted_from) = ip_length(ip);
-    // The Ethernet and IP headers, without a VLAN tag or IP options.
-    let plain_headers = if ip.is_ipv6 { 14 + 40 } else { 14 + 20 };
     ip.protocol == UDP
-        && ip.fragment.is_none()
-        && ip.transport == plain_headers
-        && frame[0] & 1 == 0
+        && is_plain_unicast(frame, ip)
         && frame.len() > ip.transport + UDP_HEADER
-        && is_length_from(length_field, counted_from)
-        && is_length_from(ip.transport + UDP_LENGTH_AT, ip.transport)
-        && offload.flags == NEEDS_CHECKSUM
-        && offload.segmentation == 0
-        && usize::from(offload.checksum_start) == ip.transport
-        && usize::from(offload.checksum_offset) == UDP_CHECKSUM_AT
+        && has_length(frame, ip.transport + UDP_LENGTH_AT, ip.transport)
+        && offloads_only_checksum(offload, ip, UDP_CHECKSUM_AT)
 }
 
-/// Whether segmentation would restore `frame` as segment `number` of a run that starts with
-/// `first`.
-fn is_segment(frame: &[u8], number: u16, first: &[u8], ip: &IpHeader<'_>) -> bool {
-    if frame.len() != first.len() {
-        return false;
-    }
-    // The UDP checksums are compared too: an offloaded one covers only the pseudo-header so far.
+/// Returns the length of the longest run with `size` bytes of payload in each packet.
+fn max_segments(size: usize) -> usize {
+    SEGMENTS.min(PAYLOAD / size)
+}
+
+/// Whether the frame is unicast and unfragmented, and has neither a VLAN tag nor IP options.
+fn is_plain_unicast(frame: &[u8], ip: &IpHeader<'_>) -> bool {
+    let (ethertype, plain_headers) = if ip.is_ipv6 {
+        (0x86dd, 14 + 40)
+    } else {
+        (0x0800, 14 + 20)
+    };
+    ip.fragment.is_none()
+        && ip.transport == plain_headers
+        && get(frame, 12) == Ok(ethertype)
+        && frame[0] & 1 == 0
+}
+
+fn offloads_only_checksum(offload: Offload, ip: &IpHeader<'_>, checksum_at: usize) -> bool {
+    offload.flags == NEEDS_CHECKSUM
+        && offload.segmentation == 0
+        && usize::from(offload.checksum_start) == ip.transport
+        && usize::from(offload.checksum_offset) == checksum_at
+}
+
+/// Whether the IP length and the IPv4 header checksum are right. Segmentation rewrites both, so a
+/// packet with a wrong one must not join a run.
+fn has_valid_ip_header(frame: &[u8], ip: &IpHeader<'_>) -> bool {
+    let (length_field, counted_from) = ip_length(ip);
+    has_length(frame, length_field, counted_from)
+        && (ip.is_ipv6 || fold(add(0, &frame[ip.network..ip.transport])) == u16::MAX)
+}
+
+/// Whether the field at this offset counts the bytes from `start` to the end of the frame.
+fn has_length(frame: &[u8], field: usize, start: usize) -> bool {
+    get(frame, field).is_ok_and(|length| start + usize::from(length) == frame.len())
+}
+
+/// Whether segmentation would restore the Ethernet and IP headers of `frame`, as packet `number` of
+/// a run that starts with `first`.
+fn continues_ip(frame: &[u8], number: u16, first: &[u8], ip: &IpHeader<'_>) -> bool {
     let same = |range: std::ops::Range<usize>| frame[range.clone()] == first[range];
-    let headers = ip.transport + UDP_HEADER;
+    let (length, _) = ip_length(ip);
     if ip.is_ipv6 {
-        return same(0..headers);
+        return same(0..length) && same(length + 2..ip.transport);
     }
-    let id = ip.network + 4;
-    let flags = ip.network + 6;
-    let checksum = ip.network + 10;
+    let id = ip.network + IPV4_ID_AT;
+    let flags = ip.network + IPV4_FLAGS_AT;
+    let checksum = ip.network + IPV4_CHECKSUM_AT;
     let has_next_id = || get(frame, id) == get(first, id).map(|id| id.wrapping_add(number));
-    // Segmentation writes a new header checksum, so a frame with a bad one must not join the run.
-    same(0..id)
+    same(0..length)
         && same(flags..checksum)
-        && same(checksum + 2..headers)
+        && same(checksum + 2..ip.transport)
         && (get(frame, flags) == Ok(DONT_FRAGMENT) || has_next_id())
-        && fold(add(0, &frame[ip.network..ip.transport])) == u16::MAX
 }
 
 /// Returns the offset of the IP header's length field, and the offset from which it counts.
@@ -113,23 +149,32 @@ fn ip_length(ip: &IpHeader<'_>) -> (usize, usize) {
     }
 }
 
-/// Updates the length fields of a GSO frame, the IPv4 header checksum and the UDP pseudo-header
-/// sum.
-fn set_lengths(frame: &mut [u8], ip: &IpHeader<'_>) -> Option<()> {
-    let (length_field, counted_from) = ip_length(ip);
+/// Returns the sum of the pseudo-header, which is the value of an offloaded checksum.
+fn pseudo_header(frame: &[u8], ip: &IpHeader<'_>) -> u16 {
+    let length = (frame.len() - ip.transport) as u64;
+    fold(add(u64::from(ip.protocol) + length, ip.addresses))
+}
+
+/// Updates the IP length of a GSO frame, its IPv4 header checksum, and the offloaded checksum at
+/// this offset of the transport header.
+fn update_headers(frame: &mut [u8], checksum_at: usize) -> Option<()> {
+    let ip = IpHeader::parse(frame)?;
+    let (length_field, counted_from) = ip_length(&ip);
+    let pseudo_header = pseudo_header(frame, &ip);
+    let IpHeader {
+        is_ipv6,
+        network,
+        transport,
+        ..
+    } = ip;
     let packet_length = u16::try_from(frame.len() - counted_from).ok()?;
     put(frame, length_field, packet_length).ok()?;
-    if !ip.is_ipv6 {
-        let checksum_field = ip.network + 10;
-        put(frame, checksum_field, 0).ok()?;
-        let checksum = !fold(add(0, &frame[ip.network..ip.transport]));
-        put(frame, checksum_field, checksum).ok()?;
+    if !is_ipv6 {
+        put(frame, network + IPV4_CHECKSUM_AT, 0).ok()?;
+        let checksum = !fold(add(0, &frame[network..transport]));
+        put(frame, network + IPV4_CHECKSUM_AT, checksum).ok()?;
     }
-
-    let udp_length = u16::try_from(frame.len() - ip.transport).ok()?;
-    put(frame, ip.transport + UDP_LENGTH_AT, udp_length).ok()?;
-    let pseudo_header = fold(add(u64::from(UDP) + u64::from(udp_length), ip.addresses));
-    put(frame, ip.transport + UDP_CHECKSUM_AT, pseudo_header).ok()
+    put(frame, transport + checksum_at, pseudo_header).ok()
 }
 
 #[cfg(test)]

@@ -531,7 +531,9 @@ impl Dataplane {
             Origin::Captured(_) | Origin::Switched(..) => {
                 self.counters.drop_captured(&packet.bytes, reason, now)
             }
-            Origin::Received(_) => self.counters.drop_received(&packet.bytes, reason, now),
+            Origin::Received(_) | Origin::Rejoined(_) => {
+                self.counters.drop_received(&packet.bytes, reason, now)
+            }
             Origin::Transit(_) => self.counters.drop(reason),
         }
     }

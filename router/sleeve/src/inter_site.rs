@@ -5,7 +5,8 @@
 //! the path MTU. Fragment boundaries do not match segment boundaries, so one lost datagram damages
 //! two segments. That matters little within a site, but on a high-latency path every loss slows TCP
 //! down. There, sleeve splits the frame into its segments and sends each in its own datagram. To
-//! make the segments fit, it clamps the MSS in SYN packets to other sites.
+//! make the segments fit, it clamps the MSS in SYN packets to other sites. The receiver rejoins
+//! them (`coalesce/tcp.rs`).
 
 use super::{
     chunk::NEEDS_CHECKSUM,

@@ -91,6 +91,8 @@ pub mod session;
 pub mod sim;
 pub mod suite;
 
+#[cfg(any(test, feature = "sim"))]
+pub use coalesce::tcp::model as rejoin_model;
 pub use counters::{PathCounters, SessionCounters};
 pub use reject_reason::RejectReason;
 

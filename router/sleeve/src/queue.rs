@@ -27,7 +27,10 @@ mod tests;
 
 pub(crate) use shaper::Shaper;
 
-use crate::{chunk::VnetHeader, drop_reason::DropReason, flow::FlowHasher, ip, relay::RelayHeader};
+use crate::{
+    chunk::VnetHeader, drop_reason::DropReason, flow::FlowHasher, ip, relay::RelayHeader,
+    session::OwnedFrame,
+};
 use codel::Codel;
 use fair::Fair;
 use std::{net::SocketAddr, time::Instant};
@@ -63,6 +66,8 @@ pub(crate) enum Origin {
     Captured(Option<VnetHeader>),
     /// A frame from a peer, to be injected into the bridge.
     Received(Option<VnetHeader>),
+    /// The same, copied from TCP segments into a buffer of the worker.
+    Rejoined(Option<VnetHeader>),
     /// An encrypted datagram from this address, to be relayed.
     Transit(SocketAddr),
     /// A frame from the bridge, or one flooded copy of it, that waits for the link to this peer.
@@ -184,10 +189,18 @@ impl FlowQueue {
 }
 
 impl Packet {
+    pub(crate) fn rejoined((bytes, vnet): OwnedFrame) -> Self {
+        let origin = Origin::Rejoined(vnet);
+        Self { origin, bytes }
+    }
+
     /// Returns the source of the packet (a MAC address or a peer), and its flow.
     fn classify(&self, hasher: &mut FlowHasher) -> FlowKey {
         let (source, flow) = match self.origin {
-            Origin::Captured(_) | Origin::Received(_) | Origin::Switched(..) => {
+            Origin::Captured(_)
+            | Origin::Received(_)
+            | Origin::Rejoined(_)
+            | Origin::Switched(..) => {
                 // The source MAC address is the low six bytes of the word at offset 4.
                 let macs = self
                     .bytes

@@ -12,8 +12,8 @@ use super::{chunk::NEEDS_CHECKSUM, offload::Offload};
 
 /// The GSO types of the virtio-net header (`VIRTIO_NET_HDR_GSO_*`), and their ECN flag.
 const NONE: u8 = 0;
-const TCP4: u8 = 1;
-const TCP6: u8 = 4;
+pub(super) const TCP4: u8 = 1;
+pub(super) const TCP6: u8 = 4;
 pub(super) const UDP: u8 = 5;
 const ECN: u8 = 0x80;
 
@@ -22,7 +22,7 @@ const ECN: u8 = 0x80;
 const SEGMENTS: usize = 1366;
 
 /// The TCP flags FIN and PSH, and CWR.
-const FIN_PUSH: u8 = 0x09;
+pub(super) const FIN_PUSH: u8 = 0x09;
 const CONGESTION_REDUCED: u8 = 0x80;
 
 /// The error for a frame that cannot be segmented or checksummed, because it does not match its
@@ -287,7 +287,11 @@ fn to_u16(number: usize) -> Result<u16, Unfinishable> {
 
 /// Adds big-endian 16-bit words to an Internet checksum (RFC 1071).
 pub(super) fn add(sum: u64, bytes: &[u8]) -> u64 {
-    let (words, rest) = bytes.as_chunks::<2>();
+    // The sum does not depend on word size or byte order (section 2), and this loop is vectorised.
+    let (wide, tail) = bytes.as_chunks::<4>();
+    let native = wide.iter().map(|word| u64::from(u32::from_ne_bytes(*word)));
+    let sum = sum + u64::from(u16::from_be(fold(native.sum())));
+    let (words, rest) = tail.as_chunks::<2>();
     let odd = rest.first().map_or(0, |byte| u64::from(*byte) << 8);
     words.iter().fold(sum + odd, |sum, word| {
         sum + u64::from(u16::from_be_bytes(*word))

@@ -371,3 +371,14 @@ fn relayed() -> Vec<Vec<u8>> {
     far.handle_timeout(now);
     sent(&mut far)
 }
+
+/// Rejoins TCP segments under the faults that the bytes choose, and cuts them again.
+pub(super) fn rejoin(bytes: &[u8]) {
+    weft_sleeve::rejoin_model::check(bytes);
+}
+
+/// Seeds: a burst with each fault, for four kinds of flow.
+pub(super) fn bursts() -> Vec<Vec<u8>> {
+    let script = |flow| (0..32).flat_map(|fault| [flow, 2, fault, 47]).collect();
+    (0..4).map(script).collect()
+}

@@ -33,6 +33,7 @@ pub const TARGETS: &[Target] = &[
     ("handshake", frames::handshake, frames::greetings),
     ("sleeve", frames::sleeve, frames::datagrams),
     ("dataplane", frames::dataplane, frames::traffic),
+    ("rejoin", frames::rejoin, frames::bursts),
     ("request", decoders::request, decoders::requests),
     ("dns", decoders::dns, decoders::queries),
     ("state", decoders::state, decoders::states),

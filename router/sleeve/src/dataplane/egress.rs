@@ -339,7 +339,7 @@ impl Dataplane {
                 }
             }
             // These wait only in a worker's queue, never in a shaper.
-            Origin::Captured(_) | Origin::Received(_) => {}
+            Origin::Captured(_) | Origin::Received(_) | Origin::Rejoined(_) => {}
         }
         self.batch.frame_pool.recycle(bytes);
     }

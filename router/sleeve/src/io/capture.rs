@@ -47,6 +47,9 @@ pub trait Capture: Send {
     /// written.
     fn inject(&mut self, frames: &[OwnedFrame]) -> usize;
 
+    /// Whether [`Capture::inject`] passes a GSO frame to the kernel whole.
+    fn has_gso(&self) -> bool;
+
     /// Whether the kernel's buffer holds a backlog that may soon overflow it.
     fn is_congested(&mut self) -> bool;
 

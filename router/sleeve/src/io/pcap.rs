@@ -145,6 +145,10 @@ impl Capture for PcapCapture {
         failures
     }
 
+    fn has_gso(&self) -> bool {
+        false
+    }
+
     fn is_congested(&mut self) -> bool {
         let Ok(counted) = self.handle.stats() else {
             return false;

@@ -149,6 +149,10 @@ impl Capture for VnetCapture {
         failed + self.send_each(&frames[sent..])
     }
 
+    fn has_gso(&self) -> bool {
+        true
+    }
+
     fn is_congested(&mut self) -> bool {
         // A lower threshold would filter harmless bursts (`overload.rs`). A higher one leaves less
         // time to find a flood before the buffer overflows.

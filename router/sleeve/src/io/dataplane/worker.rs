@@ -6,6 +6,7 @@
 
 use super::{Driver, Shared, coordinator::Notice, now, random_seed};
 use crate::{
+    coalesce::tcp::Rejoiner,
     drop_reason::DropReason,
     io::{
         capture::{Capture, filter, filter_without},
@@ -16,7 +17,7 @@ use crate::{
     packet::Opened,
     pool::FramePool,
     queue::{BATCH_COST, Dequeued, FlowQueue, Origin, Packet, cost},
-    session::OwnedFrame,
+    session::{Frame, OwnedFrame},
 };
 use nix::sys::{
     epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout},
@@ -52,13 +53,14 @@ pub(super) struct Worker {
     /// Receives newly opened captures from the coordinator.
     captures: Receiver<Box<dyn Capture>>,
     overload: Overload,
+    rejoiner: Rejoiner,
     queue: FlowQueue,
     /// The batch that is being forwarded.
     batch: Dequeued,
     /// The frames of that batch that go to the bridge.
     for_bridge: Vec<OwnedFrame>,
-    /// The buffers of captured frames and transit datagrams. Those of received frames belong to the
-    /// data plane.
+    /// The buffers of captured and rejoined frames, and of transit datagrams. Those of received
+    /// frames belong to the data plane.
     pool: FramePool,
 }
 
@@ -89,6 +91,7 @@ impl Worker {
             capture: None,
             captures,
             overload: Overload::default(),
+            rejoiner: Rejoiner::default(),
             queue: FlowQueue::new(random_seed()),
             batch: Dequeued::default(),
             for_bridge: Vec::new(),
@@ -232,6 +235,7 @@ impl Worker {
         let opener = self.driver.shared.machine().data.opener();
         let mut datagrams = socket.datagrams(&mut self.buffers);
         let mut opened = Vec::new();
+        let has_gso = self.capture.as_deref().is_some_and(Capture::has_gso);
         loop {
             opened.extend(
                 datagrams
@@ -256,15 +260,27 @@ impl Worker {
                     }
                 }
             });
-            for (bytes, vnet) in self.driver.outputs.frames.drain(..) {
-                let origin = Origin::Received(vnet);
+            // The buffers of absorbed segments stay, and the next batch recycles them.
+            self.driver.outputs.frames.retain_mut(|(bytes, vnet)| {
+                if has_gso {
+                    let frame = Frame { bytes, vnet: *vnet };
+                    let enqueue = |run| self.queue.push(Packet::rejoined(run), now);
+                    if self.rejoiner.absorb(frame, &mut self.pool, enqueue) {
+                        return true;
+                    }
+                }
+                let origin = Origin::Received(*vnet);
+                let bytes = std::mem::take(bytes);
                 self.queue.push(Packet { origin, bytes }, now);
-            }
+                false
+            });
         }
     }
 
     /// Forwards the next batch from the queue.
     fn forward(&mut self, now: Instant) {
+        let enqueue = |run| self.queue.push(Packet::rejoined(run), now);
+        self.rejoiner.flush(&mut self.pool, enqueue);
         self.queue.pop_batch(now, &mut self.batch);
         self.inject();
         self.send();
@@ -276,15 +292,12 @@ impl Worker {
 
     /// Injects the received frames of the batch into the bridge.
     fn inject(&mut self) {
-        self.batch.packets.retain_mut(|packet| {
-            let Origin::Received(vnet) = packet.origin else {
-                return true;
-            };
-            self.for_bridge
-                .push((std::mem::take(&mut packet.bytes), vnet));
-            false
-        });
         let frames = &mut self.for_bridge;
+        for packet in &mut self.batch.packets {
+            if let Origin::Received(vnet) | Origin::Rejoined(vnet) = packet.origin {
+                frames.push((std::mem::take(&mut packet.bytes), vnet));
+            }
+        }
         if frames.is_empty() {
             return;
         }
@@ -297,8 +310,17 @@ impl Worker {
             let data = &mut self.driver.shared.machine().data;
             data.handle_dropped(DropReason::InjectFailed);
         }
-        // The next batch returns these buffers to the data plane's pool.
-        self.driver.outputs.frames.append(frames);
+        let injected = self.batch.packets.extract_if(.., |packet| {
+            matches!(packet.origin, Origin::Received(_) | Origin::Rejoined(_))
+        });
+        for (packet, (bytes, vnet)) in injected.zip(frames.drain(..)) {
+            if matches!(packet.origin, Origin::Rejoined(_)) {
+                self.pool.recycle(bytes);
+            } else {
+                // The next batch returns this buffer to the data plane's pool.
+                self.driver.outputs.frames.push((bytes, vnet));
+            }
+        }
     }
 
     /// Sends the rest of the batch to the network.
@@ -316,7 +338,7 @@ impl Worker {
                         data.handle_datagram(&data.opener().open(from, &mut bytes), now)
                     }
                     // `inject` has taken the received frames, and only shapers hold switched ones.
-                    Origin::Received(_) | Origin::Switched(..) => {}
+                    Origin::Received(_) | Origin::Rejoined(_) | Origin::Switched(..) => {}
                 }
                 self.pool.recycle(bytes);
             }
@@ -334,9 +356,10 @@ impl Worker {
             data.handle_queue_drop(&packet, reason, now);
             match packet.origin {
                 Origin::Received(vnet) => self.driver.outputs.frames.push((packet.bytes, vnet)),
-                Origin::Captured(_) | Origin::Transit(_) | Origin::Switched(..) => {
-                    self.pool.recycle(packet.bytes)
-                }
+                Origin::Captured(_)
+                | Origin::Rejoined(_)
+                | Origin::Transit(_)
+                | Origin::Switched(..) => self.pool.recycle(packet.bytes),
             }
         }
     }
