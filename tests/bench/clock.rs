@@ -11,14 +11,14 @@ use crate::samples::Pairs;
 use crate::stage::{Cable, Stage};
 use crate::system::{System, cipher};
 use crate::traffic::{self, Measure};
-use crate::{Settings, applications, full_node, pods, say, threads};
+use crate::{Settings, applications, full_node, pods, say, sites, threads};
 
 const ROUNDS: usize = 12;
 const STREAM: Duration = Duration::from_millis(180);
 const PINGS: u16 = 300;
 
 /// Each system with its reference.
-const COMPARISONS: [[System; 2]; 9] = [
+const COMPARISONS: [[System; 2]; 8] = [
     [System::Fastpath, System::Vxlan],
     [System::Native, System::Vxlan],
     [System::Policies, System::FastpathDocker],
@@ -26,7 +26,6 @@ const COMPARISONS: [[System; 2]; 9] = [
     [System::Sleeve, System::Wireguard],
     [System::Sleeve, System::WireguardGo],
     [System::Pcap, System::Vxlan],
-    [System::Sites, System::Sleeve],
     [System::WireguardGo, System::Vxlan],
 ];
 
@@ -36,7 +35,7 @@ pub(crate) fn run(settings: &Settings) -> Result<()> {
         .map(|[system, _]| system.name())
         .collect();
     rows.dedup();
-    rows.extend(["applications", "full-node", "cni", "threads"]);
+    rows.extend(["sites", "applications", "full-node", "cni", "threads"]);
     settings.check_rows(&rows)?;
     let rounds = settings.rounds.unwrap_or(ROUNDS);
     say(&format!(
@@ -47,6 +46,9 @@ pub(crate) fn run(settings: &Settings) -> Result<()> {
         .into_iter()
         .filter(|[system, _]| settings.wants(system.name()));
     compare(comparisons.collect(), rounds)?;
+    if settings.wants("sites") {
+        sites::compare(rounds.div_ceil(2))?;
+    }
     if settings.wants("applications") {
         applications::compare(rounds.div_ceil(2))?;
     }
