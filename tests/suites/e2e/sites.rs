@@ -9,6 +9,7 @@
 mod bad_links;
 mod chaos;
 mod cuts;
+mod distant;
 mod groups;
 mod joining;
 mod nat;
