@@ -122,8 +122,9 @@ fn show(context: &mut Context<'_>, events: &[Event]) -> Result<(), CliError> {
             } = event;
             let seconds = time.split('.').next().unwrap_or_default();
             context.output.text(&format!(
-                "{seconds}Z  {kind:<9}  {}  {event}\n",
-                printable(name)
+                "{seconds}Z  {kind:<9}  {}  {}\n",
+                printable(name),
+                printable(event)
             ))?;
         }
     }
@@ -235,7 +236,7 @@ fn drops(before: &Status, now: &Status) -> Vec<Event> {
             continue;
         }
         let text = match containers.get(reason) {
-            Some(names) => format!("{more} frames of {}", printable(&names.join(", "))),
+            Some(names) => format!("{more} frames of {}", names.join(", ")),
             None => format!("{more} frames"),
         };
         events.push(Event::new("drop", reason.as_str(), text));
@@ -275,7 +276,7 @@ fn denial(denied: &DeniedConnection) -> Event {
         direction,
         ..
     } = denied;
-    let text = printable(&format!("→ {to} {port} denied by {policy} ({direction})"));
+    let text = format!("→ {to} {port} denied by {policy} ({direction})");
     Event {
         connection: Some(denied.clone()),
         ..Event::new("drop", from, text)
