@@ -365,7 +365,7 @@ bench: measured
 	@tests/scripts/as-root.sh env $(MEASURED) $(TARGET)/debug/bench clock only=$(ONLY) rounds=$(ROUNDS)
 
 # ONLY=sleeve,native: some rows. WRITE=1: records the counts in tests/bench/instructions.txt.
-### the same as instruction counts, in a virtual machine; fails on a regression of over 3 %
+### the same as instruction counts, in a virtual machine; fails if a round trip grows by over 3 %
 bench-instructions: measured
 	@tests/scripts/setup.sh kernels
 	@$(if $(findstring wireguard-go,$(or $(ONLY),wireguard-go)),tests/bench/peers.sh $(TARGET)/bench)

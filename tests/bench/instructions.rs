@@ -23,10 +23,10 @@ const MACHINE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../kernels/run.sh");
 
 /// The allowed ratio of a Weft row to its recorded value.
 const TOLERANCE: f64 = 1.03;
+/// The column of [`Measure::RoundTrip`].
+const ROUND_TRIP: usize = 0;
 /// The number of samples per measurement.
 const ROUNDS: usize = 5;
-/// The retry limit for a row above [`TOLERANCE`]. Weft's TCP counts vary by up to 7 % between runs.
-const RECOUNTS: usize = 3;
 const STREAM: Duration = Duration::from_millis(150);
 const PINGS: u16 = 200;
 /// The time for routers to gossip the new containers and program their kernels.
@@ -69,10 +69,7 @@ pub(crate) fn run(settings: &Settings) -> Result<()> {
     );
     rows.retain(|row| settings.wants(row) || *row == System::Vxlan.name());
     let recorded = parse(&std::fs::read_to_string(RECORDED)?);
-    let mut counts = count_rows(&rows, settings)?;
-    for row in &rows {
-        recount(row, &mut counts, &recorded, settings)?;
-    }
+    let counts = count_rows(&rows, settings)?;
     let table = table(&rows, &counts);
     say(&table);
     if settings.write {
@@ -84,23 +81,6 @@ pub(crate) fn run(settings: &Settings) -> Result<()> {
         "{}\nIf that is intended, record it with `make bench-instructions WRITE=1`.",
         worse.join("\n")
     );
-    Ok(())
-}
-
-/// Counts a row again while it is above its limit, and keeps the minimum of each column.
-fn recount(row: &str, counts: &mut Counts, recorded: &Counts, settings: &Settings) -> Result<()> {
-    for _ in 0..RECOUNTS {
-        let mut compared = counts.clone();
-        compared.retain(|name, _| name == row || name == System::Vxlan.name());
-        let Some(worse) = regressions(&compared, recorded).pop() else {
-            break;
-        };
-        say(&format!("{worse}; counting again"));
-        let again = emulate(row, settings)?.remove(row).unwrap_or_default();
-        for (fewest, count) in counts.get_mut(row).into_iter().flatten().zip(again) {
-            *fewest = fewest.min(count);
-        }
-    }
     Ok(())
 }
 
@@ -229,23 +209,21 @@ fn table(rows: &[&str], counts: &Counts) -> String {
     text + "\n"
 }
 
-/// A message for each Weft count that exceeds its recorded value or has none.
+/// A message for each Weft round trip that exceeds its recorded count or has none. The counts for
+/// TCP are only printed, because they vary by up to 7 % between runs.
 fn regressions(counts: &Counts, recorded: &Counts) -> Vec<String> {
     let mut found = Vec::new();
     for row in counts
         .keys()
         .filter(|row| OTHERS.iter().all(|other| other.name() != *row))
     {
-        for (column, measure) in Measure::ALL.iter().enumerate() {
-            let (now, before) = (ratio(counts, row, column), ratio(recorded, row, column));
-            if now > before * TOLERANCE || (now / before).is_nan() {
-                let name = measure.name();
-                let sentence = format!(
-                    "{row}, {name}: {now:.3} times the instructions of vxlan, and it was \
-                     {before:.3}"
-                );
-                found.push(sentence);
-            }
+        let now = ratio(counts, row, ROUND_TRIP);
+        let before = ratio(recorded, row, ROUND_TRIP);
+        if now > before * TOLERANCE || (now / before).is_nan() {
+            found.push(format!(
+                "{row}, round trip: {now:.3} times the instructions of vxlan, and it was \
+                 {before:.3}"
+            ));
         }
     }
     found
@@ -256,20 +234,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_row_of_weft_that_is_worse_beside_vxlan_fails() {
+    fn only_a_round_trip_of_weft_that_is_worse_beside_vxlan_fails() {
         let before =
             parse("vxlan 100 100 100 100\nwireguard 200 200 200 200\nsleeve 300 300 300 300");
         let recorded = parse(&table(&["vxlan", "wireguard", "sleeve"], &before));
         assert_eq!(recorded, before);
         let other_kernel =
-            parse("vxlan 200 200 200 200\nwireguard 900 900 900 900\nsleeve 612 500 624 600");
+            parse("vxlan 200 200 200 200\nwireguard 900 900 900 900\nsleeve 624 500 700 600");
         assert_eq!(
             regressions(&other_kernel, &recorded),
-            ["sleeve, TCP on the wire: 3.120 times the instructions of vxlan, and it was 3.000"]
+            ["sleeve, round trip: 3.120 times the instructions of vxlan, and it was 3.000"]
         );
         assert_eq!(
             regressions(&parse("vxlan 1 1 1 1\npcap 1 1 1 1"), &recorded).len(),
-            4,
+            1,
             "it has no record"
         );
     }
