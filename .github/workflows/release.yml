@@ -38,6 +38,14 @@ jobs:
         working-directory: target/dist
         run: sha256sum --check ../tested.sha256
       - uses: actions/upload-artifact@v4
+        if: failure()
+        with:
+          name: evidence
+          path: |
+            target/gate/*.log
+            target/gate/dump
+          if-no-files-found: ignore
+      - uses: actions/upload-artifact@v4
         with:
           name: dist
           path: target/dist

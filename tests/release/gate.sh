@@ -1,6 +1,7 @@
 #!/bin/bash
 # gate.sh: builds the x86-64 release once, tests those files, and ends with a table. Each stage is a
-# target of the Makefile, and has its output in target/gate/STAGE.log.
+# target of the Makefile, and has its output in target/gate/STAGE.log. A generated network that
+# fails leaves its kernel state and its logs in target/gate/dump.
 #   SEED=7                    the first seed of each generator; by default, every run has new ones
 #   STAGES="upgrade rollout"  only these tests
 set -euo pipefail
@@ -8,7 +9,7 @@ cd "$(dirname "$0")/../.."
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 work=$target/gate
 commit=$(git describe --always --dirty)
-export SEED=${SEED:-$(date +%s)} WEFT_RUN_ALL=1
+export SEED=${SEED:-$(date +%s)} WEFT_RUN_ALL=1 WEFT_DUMP=$work/dump
 
 row() { printf '%-12s %-7s %7s  %s\n' "$@"; }
 
