@@ -177,6 +177,22 @@ pub(crate) fn none(what: &str, offenders: &[String]) -> Result<()> {
 }
 
 #[test]
+fn plain_cargo_commands_select_every_product_crate() -> Result<()> {
+    let metadata = metadata()?;
+    let mut missing = Vec::new();
+    for package in metadata.workspace_packages() {
+        let path = package
+            .manifest_path
+            .strip_prefix(&metadata.workspace_root)?;
+        let is_product = !path.starts_with("tests") && !path.starts_with("examples");
+        if is_product && !metadata.workspace_default_members.contains(&package.id) {
+            missing.push(path.to_string());
+        }
+    }
+    none("not in default-members", &missing)
+}
+
+#[test]
 fn crates_depend_only_on_the_allowed_crates() -> Result<()> {
     let allowed: BTreeMap<&str, &[&str]> = BTreeMap::from([
         ("weft-gossip", &[][..]),
