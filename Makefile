@@ -87,6 +87,7 @@ test: setup-test
 	  $(CARGO) build $(PLAIN) --bin weft --bin weft-net
 	@$(PROGRESS) "Compiling the tests" \
 	  $(CARGO) test $(PLAIN) --no-run --lib --bins $(addprefix --test=,$(QUICK_ON_HOSTS))
+	@$(CARGO) build --quiet $(PLAIN) --example counter
 	@tests/scripts/total.sh $(TARGET) $(MAKE) $(IN_PARALLEL) quick-others quick-on-hosts
 
 ## tier 2, before a merge: also every real-host test and the long simulations
@@ -178,6 +179,7 @@ tested: setup-test-all
 
 ### every test, one at a time, with wall-clock limits enforced; needs an idle machine
 test-timed: tested
+	$(CARGO) build $(TESTED) --example counter
 	WEFT_TIMED=1 $(RUN_TESTS) $(ALL_TESTS) -- --test-threads=1 --show-output $(ONLY)
 
 ### the container image of the DaemonSet, and its SBOM: target/image/weft.tar and weft.cdx.json

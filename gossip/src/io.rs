@@ -14,6 +14,7 @@
 //! transport aborts all tasks.
 
 mod connection;
+mod entropy;
 mod quic;
 mod resolve;
 pub mod supervisor;

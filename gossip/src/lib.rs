@@ -6,6 +6,9 @@
 //! values. [`io`] (feature `io`) drives it over TCP and QUIC, and `sim` (feature `sim`) drives many
 //! meshes in one process.
 //!
+//! To embed the mesh in your own program, start from `examples/counter.rs`, which shares a counter
+//! among processes: `cargo run --example counter`.
+//!
 //! The record of a new peer passes through these modules:
 //!
 //! ```text

@@ -53,6 +53,39 @@ pub struct MeshConfig {
     pub directory: Vec<u8>,
 }
 
+impl MeshConfig {
+    /// Creates the configuration of a router's first start: no saved state, no targets, and the
+    /// site `default`. `unix_time` is the time since the Unix epoch.
+    ///
+    /// A caller that uses `identity` again must set `incarnation` and `boot` at each start.
+    pub fn new(
+        identity: Identity,
+        keyring: Keyring,
+        listen_port: u16,
+        unix_time: Duration,
+    ) -> Self {
+        Self {
+            nickname: identity.name().to_string(),
+            identity,
+            incarnation: Incarnation(1),
+            boot: BootId(1),
+            site: "default".to_owned(),
+            gateway: None,
+            cluster_id: None,
+            keyring,
+            unix_time,
+            addresses: Vec::new(),
+            listen_port,
+            discovery: true,
+            targets: Vec::new(),
+            known_addresses: Vec::new(),
+            cluster_entries: EntryBatch::default(),
+            membership: SavedMembership::default(),
+            directory: Vec::new(),
+        }
+    }
+}
+
 /// Event counters since startup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize)]
 pub struct Counters {

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::num::NonZero;
 
-use rand::TryRng as _;
 use weft_api::Installation;
 use weft_dns::{NameServer, Zone};
 use weft_fastpath::nat::{HostPort, Protocol, Reserved};
@@ -117,17 +116,8 @@ pub(super) fn native(
     Some(NativeRouting { neighbours, ..new })
 }
 
-/// Fills `bytes` from the operating system's random number generator.
-fn fill_random(bytes: &mut [u8]) {
-    rand::rngs::SysRng
-        .try_fill_bytes(bytes)
-        .expect("the operating system's random number generator is available");
-}
-
 fn random<const N: usize>() -> [u8; N] {
-    let mut bytes = [0; N];
-    fill_random(&mut bytes);
-    bytes
+    Entropy::system().bytes()
 }
 
 /// Reads the identity from the state directory, or generates one at the first start.
@@ -239,7 +229,7 @@ pub(super) fn node_config(
         seed: u64::from_le_bytes(random()),
         installation: installation(config),
         policies: crate::policy::PolicyStart::default(),
-        mesh_entropy: Entropy::new(fill_random),
-        sleeve_entropy: Entropy::new(fill_random),
+        mesh_entropy: Entropy::system(),
+        sleeve_entropy: Entropy::system(),
     }
 }
