@@ -13,7 +13,7 @@ use super::{
     drop_reason::DropReason,
     ip::{IpHeader, TCP},
     offload::Offload,
-    segment::{Unfinishable, finish, fold, get, put},
+    segment::{Unfinishable, fold, get, put, split},
 };
 use crate::session::Frame;
 
@@ -49,13 +49,13 @@ pub(crate) fn prepare(
 ) -> Result<(), DropReason> {
     let offload = frame.vnet.map(Offload::from);
     let mut sent = Ok(());
-    let mut send_segment = |bytes: &[u8]| sent = sent.and(send(Frame { bytes, vnet: None }));
+    let mut send_segment = |segment: Frame<'_>| sent = sent.and(send(segment));
     if let Some(offload) = offload
         && offload.segmentation != 0
         && path.is_high_latency
     {
         // A frame that cannot be segmented is sent whole.
-        let segmented = finish(frame.bytes, &offload, scratch, &mut send_segment);
+        let segmented = split(frame.bytes, &offload, scratch, &mut send_segment);
         if segmented.is_ok() {
             return sent;
         }
@@ -280,7 +280,11 @@ mod tests {
                 Some(vnet.into()),
             );
             assert_eq!(sent.len(), frames);
-            assert!(sent.iter().all(|(_, left)| left.is_some() == (frames == 1)));
+            for (_, left) in sent {
+                let left = Offload::from(left.unwrap());
+                assert_eq!(left.flags, NEEDS_CHECKSUM);
+                assert_eq!(left.segmentation != 0, frames == 1);
+            }
         }
     }
 }

@@ -8,7 +8,7 @@
 
 use std::ops::Range;
 
-use super::{chunk::NEEDS_CHECKSUM, offload::Offload};
+use super::{chunk::NEEDS_CHECKSUM, offload::Offload, session::Frame};
 
 /// The GSO types of the virtio-net header (`VIRTIO_NET_HDR_GSO_*`), and their ECN flag.
 const NONE: u8 = 0;
@@ -51,6 +51,33 @@ pub(crate) fn finish(
         _ => return Err(Unfinishable),
     }
     Ok(())
+}
+
+/// Segments a GSO frame like [`finish`], but leaves the checksums offloaded, so that neither router
+/// has to sum the payload.
+///
+/// # Errors
+/// If the frame does not match `vnet`, or has no supported GSO type.
+pub(crate) fn split(
+    frame: &[u8],
+    vnet: &Offload,
+    scratch: &mut Vec<u8>,
+    take: &mut dyn FnMut(Frame<'_>),
+) -> Result<(), Unfinishable> {
+    let kind @ (TCP4 | TCP6 | UDP) = vnet.segmentation & !ECN else {
+        return Err(Unfinishable);
+    };
+    let mut segments = Segments::new(frame, vnet, kind)?;
+    segments.offloads_checksum = true;
+    let offload = Offload {
+        flags: NEEDS_CHECKSUM,
+        checksum_start: vnet.checksum_start,
+        checksum_offset: to_u16(segments.checksum - segments.transport)?,
+        ..Offload::default()
+    };
+    let vnet = Some(offload.into());
+    let mut take = |bytes: &[u8]| take(Frame { bytes, vnet });
+    segments.emit(0..segments.payload.len(), scratch, &mut take)
 }
 
 /// Builds TCP segments from the bytes of a GSO frame that have arrived, and passes each to `take`,
@@ -115,6 +142,8 @@ struct Segments<'a> {
     checksum: usize,
     ipv6: bool,
     udp: bool,
+    /// Whether the checksum field gets only the sum of the pseudo-header.
+    offloads_checksum: bool,
 }
 
 impl<'a> Segments<'a> {
@@ -158,6 +187,7 @@ impl<'a> Segments<'a> {
             checksum,
             ipv6,
             udp,
+            offloads_checksum: false,
         })
     }
 
@@ -239,6 +269,9 @@ impl<'a> Segments<'a> {
         let protocol = if self.udp { 17 } else { 6 };
         let length = u64::from(to_u16(segment.len() - self.transport)?);
         let pseudo = add(protocol + length, addresses);
+        if self.offloads_checksum {
+            return put(segment, self.checksum, fold(pseudo));
+        }
         put(segment, self.checksum, 0)?;
         let sum = !fold(add(pseudo, &segment[self.transport..]));
         // In UDP, zero means that there is no checksum (RFC 768).
@@ -384,12 +417,20 @@ pub(crate) mod tests {
             ipv6: bool,
             udp: bool,
             vlan: bool,
+            is_split: bool,
             payload in proptest::collection::vec(any::<u8>(), 1..5000),
         ) {
             let (frame, vnet) = packet(ipv6, udp, vlan, &payload);
             let mut segments = Vec::new();
             finish(&frame, &vnet, &mut Vec::new(), &mut |segment| segments.push(segment.to_vec()))
                 .unwrap();
+            let mut completed = Vec::new();
+            split(&frame, &vnet, &mut Vec::new(), &mut |Frame { bytes, vnet }| {
+                let mut take = |segment: &[u8]| completed.push(segment.to_vec());
+                finish(bytes, &vnet.unwrap().into(), &mut Vec::new(), &mut take).unwrap();
+            })
+            .unwrap();
+            let segments = if is_split { completed } else { segments };
             prop_assert_eq!(segments.len(), payload.len().div_ceil(1000));
             let network = if vlan { 18 } else { 14 };
             let transport = usize::from(vnet.checksum_start);
