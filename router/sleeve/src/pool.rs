@@ -8,9 +8,9 @@ const SPARE: usize = 2 * BATCH_COST;
 /// The largest capacity in a [`FramePool`]: any frame or GRO run, plus one byte to detect an
 /// oversized frame.
 pub(crate) const LARGEST: usize = MAX_FRAME + 1;
-/// The size classes of a [`FramePool`], in bytes: for ACKs, MTU-sized frames, jumbo frames and GSO
-/// frames.
-const CLASSES: [usize; 4] = [256, 2 << 10, 16 << 10, LARGEST];
+/// The size classes of a [`FramePool`], in bytes: for ACKs, MTU-sized frames, and GSO frames of any
+/// length. The queues' limits count capacity.
+const CLASSES: [usize; 7] = [256, 2 << 10, 4 << 10, 8 << 10, 16 << 10, 32 << 10, LARGEST];
 
 /// A pool of buffers that grow as needed.
 #[derive(Default)]
@@ -58,10 +58,10 @@ impl FramePool {
     }
 
     /// Returns the contents of a receive buffer, and leaves the caller a buffer of the same size
-    /// class. Contents that fit a smaller class are copied. Otherwise the buffer is swapped for an
-    /// empty one.
+    /// class. Contents that fill at most a quarter are copied. Otherwise the buffer is swapped for
+    /// an empty one.
     pub(crate) fn detach(&mut self, buffer: &mut Vec<u8>) -> Vec<u8> {
-        if class(buffer.len()) < class(buffer.capacity()) {
+        if buffer.len() <= buffer.capacity() / 4 {
             return self.copy(buffer);
         }
         std::mem::replace(buffer, self.take(buffer.capacity()))

@@ -210,8 +210,11 @@ impl Run {
             let offload = self.make_gso().expect("a run has headers, and fits 64 KiB");
             self.vnet = Some(offload.into());
         }
+        if self.bytes.len() > LARGEST / 2 {
+            return (self.bytes, self.vnet);
+        }
         // The queue's limit counts capacity, so a short run must not keep the large buffer.
-        let bytes = pool.detach(&mut self.bytes);
+        let bytes = pool.copy(&self.bytes);
         pool.recycle(self.bytes);
         (bytes, self.vnet)
     }

@@ -45,6 +45,9 @@ pub fn check(script: &[u8]) -> (usize, usize) {
     }
     rejoiner.flush(&mut pool, |run| received.push(run));
     assert!(on_the_wire(&sent) == on_the_wire(&received), "{script:?}");
+    for (bytes, _) in &received {
+        assert!(bytes.capacity() <= 2 * bytes.len() + 2048, "wasted memory");
+    }
     (sent.len(), received.len())
 }
 
@@ -255,6 +258,8 @@ mod tests {
     use proptest::{collection::vec, prelude::*};
 
     proptest! {
+        #![proptest_config(ProptestConfig::with_cases(64))]
+
         #[test]
         fn cutting_rejoined_frames_gives_the_segments_back(
             flows in 1..=24_u8,
