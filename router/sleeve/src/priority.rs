@@ -62,15 +62,9 @@ impl CpuTimes {
     }
 }
 
-fn total(threads: &[CpuTimes]) -> CpuTimes {
-    CpuTimes {
-        ran: threads.iter().map(|thread| thread.ran).sum(),
-        waited: threads.iter().map(|thread| thread.waited).sum(),
-    }
-}
-
 fn are_starved(threads: &[CpuTimes], period: Duration) -> bool {
-    let CpuTimes { ran, waited } = total(threads);
+    let ran: Duration = threads.iter().map(|thread| thread.ran).sum();
+    let waited: Duration = threads.iter().map(|thread| thread.waited).sum();
     let waits_long = |thread: &CpuTimes| thread.waited > period * STARVED_PERCENT / 100;
     threads.iter().any(waits_long) && waited > ran * STARVED_RATIO
 }
@@ -88,9 +82,7 @@ enum State {
     },
     Probe,
     /// The first sample after a probe. The kernel counts a wait only when it has ended.
-    Verdict {
-        probe: CpuTimes,
-    },
+    Verdict,
 }
 
 /// The scheduling class that the threads should have.
@@ -100,6 +92,8 @@ pub(crate) struct Priority {
     sampled_at: Instant,
     /// How long the budget needs to cover the CPU time that was spent ahead of it.
     debt: Duration,
+    /// The times of each thread in the last probe.
+    probe: Vec<CpuTimes>,
 }
 
 impl Priority {
@@ -108,6 +102,7 @@ impl Priority {
             state: State::Normal { is_busy: false },
             sampled_at: now,
             debt: Duration::ZERO,
+            probe: Vec::new(),
         }
     }
 
@@ -128,12 +123,15 @@ impl Priority {
             State::Suspected { .. } if is_starved => lease,
             State::Suspected { until } | State::Lease { until } if now < until => self.state,
             State::Lease { .. } => State::Probe,
-            State::Probe => State::Verdict {
-                probe: total(threads),
-            },
-            State::Verdict { mut probe } => {
-                probe.waited += total(threads).waited;
-                if are_starved(&[probe], PROBE) {
+            State::Probe => {
+                self.probe = threads.to_vec();
+                State::Verdict
+            }
+            State::Verdict => {
+                for (probe, later) in self.probe.iter_mut().zip(threads) {
+                    probe.waited += later.waited;
+                }
+                if are_starved(&self.probe, PROBE) {
                     lease
                 } else {
                     suspected
@@ -186,7 +184,7 @@ impl Priority {
         match self.state {
             State::Normal { is_busy: false } => IDLE_INTERVAL,
             State::Normal { is_busy: true } | State::Suspected { .. } => BUSY_INTERVAL,
-            State::Lease { .. } | State::Verdict { .. } => LEASE_INTERVAL,
+            State::Lease { .. } | State::Verdict => LEASE_INTERVAL,
             State::Probe => PROBE,
         }
     }
@@ -285,6 +283,14 @@ mod tests {
             priority.handle_sample(&[CpuTimes { ran, waited }], NonZero::<u32>::MIN, now);
         }
         assert!(outside < Duration::from_secs(1), "{outside:?}");
+    }
+
+    #[test]
+    fn a_host_that_was_full_and_is_merely_busy_gives_the_class_back() {
+        let mut host = Host::new(8, 8);
+        assert!(host.run(10, 6) > 0.0);
+        host.run(5, 33);
+        assert_eq!(host.run(60, 33), 0.0);
     }
 
     #[test]
