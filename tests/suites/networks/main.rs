@@ -143,11 +143,10 @@ fn run(
         let mut laws = Laws::new(fabric, limit)?;
         for (at, step) in scenario.steps.iter().enumerate() {
             laws.take(&mut lab, step)
+                .inspect_err(|_| dump(&lab, scenario))
                 .with_context(|| format!("step {}, {step:?}", at + 1))?;
             if !laws.violations.is_empty() {
-                if let Some(directory) = std::env::var_os("WEFT_DUMP") {
-                    lab.dump(&PathBuf::from(directory).join(scenario.settings.salt.to_string()))?;
-                }
+                dump(&lab, scenario);
                 let scenario = Scenario {
                     steps: scenario.steps[..=at].to_vec(),
                     ..*scenario
@@ -169,6 +168,19 @@ fn run(
         Ok(())
     })?;
     Ok(failure)
+}
+
+/// Saves the evidence of a failure. An error is only printed, so that it does not hide the failure.
+#[expect(clippy::print_stdout, reason = "for the person who reads the failure")]
+fn dump(lab: &Lab<'_>, scenario: &Scenario) {
+    let Some(directory) = std::env::var_os("WEFT_DUMP") else {
+        return;
+    };
+    let directory = PathBuf::from(directory).join(scenario.settings.salt.to_string());
+    match lab.dump(&directory) {
+        Ok(()) => println!("the hosts' state is in {}", directory.display()),
+        Err(error) => println!("{} is incomplete: {error:#}", directory.display()),
+    }
 }
 
 #[expect(clippy::print_stdout, reason = "for the person who inspects the hosts")]
