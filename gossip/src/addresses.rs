@@ -16,7 +16,7 @@ use ipnet::IpNet;
 use crate::record_entries::RecordEntry;
 use crate::schema::{Schema, Unreadable, messages as wire};
 pub use cost::is_private;
-pub(crate) use cost::{Cost, LocalNics};
+pub(crate) use cost::{Cost, LocalNics, Rank};
 pub(crate) use observed::Observations;
 
 /// The most addresses of each kind that are read from a record. Each one is a

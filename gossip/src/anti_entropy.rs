@@ -168,6 +168,7 @@ impl AntiEntropy {
             | Message::Gossip(_)
             | Message::Ledger(..)
             | Message::Observed(_)
+            | Message::Unnamed
             | Message::Relayed(_) => {}
         }
     }

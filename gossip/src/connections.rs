@@ -129,6 +129,10 @@ struct Link {
     /// The port at which the peer can be dialled on this path; 0 if there is none.
     dial_port: u16,
     cost: Cost,
+    /// See [`Path::is_named`](crate::dialer::Path::is_named).
+    is_named: Option<bool>,
+    /// The address that the peer sees of this end.
+    seen_as: Option<IpAddr>,
     frames: paths::Frames,
     probation: Option<paths::Probation>,
     /// When the session has passed its probation.
@@ -158,6 +162,7 @@ impl Link {
         } else {
             who.listen_port
         };
+        let is_named = pending.path.is_named_with(who.path);
         Self {
             handle,
             connected: pending.connected,
@@ -169,6 +174,8 @@ impl Link {
             is_slow: false,
             dial_port,
             cost: pending.path.cost_with(who.path),
+            is_named: is_named.filter(|_| handle.is_cross_site),
+            seen_as: who.path.observed,
             frames: paths::Frames::Pass,
             probation: None,
             returned: None,
@@ -264,8 +271,10 @@ impl Connections {
                     self.refused(connection, &refusal, now)
                 }
                 Received::Message(Message::Observed(seen)) if link.is_quic_client() => {
+                    link.seen_as = Some(seen.ip().to_canonical());
                     self.observed(connection, seen.ip(), Some(seen.port()))
                 }
+                Received::Message(Message::Unnamed) => self.rank_as_discovered(connection, now),
                 Received::Message(message) => self.report_message(from, message),
                 Received::Unreadable => self.reports.counters.unreadable += 1,
                 Received::Introduced(_) => {} // Occurs only during the handshake.
@@ -549,6 +558,7 @@ impl Connections {
         }
         self.reports.events.push_back(Event::Opened(handle, local));
         self.ping(connection, |liveness| liveness.measure(now));
+        self.check_name(connection, now);
         self.receive(connection, &[], now); // Process bytes buffered before the accept.
     }
 
@@ -681,6 +691,9 @@ impl Connections {
     pub(crate) fn forget_target(&mut self, target: &Target, now: Instant) {
         if let Some(attempt) = self.connector.dialer.drop_target(target) {
             self.end(attempt, &"the target was removed".into(), now);
+        }
+        for connection in self.links.keys().copied().collect::<Vec<_>>() {
+            self.check_name(connection, now);
         }
     }
 

@@ -8,8 +8,8 @@
 //! ```
 //!
 //! A candidate is one address. It has its own backoff and at most one dial in progress, and
-//! `window.rs` limits the total. While a peer has a session, only its cheaper addresses are dialled
-//! (`peers.rs`). `Cost`, in `addresses/cost.rs`, ranks the paths.
+//! `window.rs` limits the total. While a peer has a session, only its better addresses are dialled
+//! (`peers.rs`). `Rank`, in `addresses/cost.rs`, ranks the paths.
 //!
 //! No address is given up. That stays cheap between sites, because a repeated dial is only a probe
 //! ([`DialMode`]). The probes of two gateways also open their NATs for each other.

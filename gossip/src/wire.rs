@@ -126,6 +126,8 @@ pub(crate) enum Message {
     Ledger(PublicKey, Vec<SignedDecision>),
     /// Where the sender sees the receiver, after their QUIC connection has migrated.
     Observed(#[serde(with = "enveloped")] SocketAddr),
+    /// The address that the sender has dialled for this session is no longer a named one.
+    Unnamed,
 }
 
 impl Message {

@@ -2,6 +2,7 @@
 //!
 //! Before a dial, the cost is an estimate from the peer's record. In the handshake, each side
 //! states the cost of its own end, and the higher one counts, so both rank their sessions alike.
+//! Between sites, a path that the operator has named goes before cheaper ones ([`Rank`]).
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -23,7 +24,7 @@ enum Kind {
     TunnelRoute = 70,
 }
 
-/// The rank of a path. The lowest is the best.
+/// The class of a path. The lowest is the best.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Cost(pub(crate) u32);
 
@@ -31,6 +32,8 @@ impl Cost {
     /// A session with a router that ranks no paths, as in a cluster without a secret. No cost is
     /// lower, so the session never moves to another path.
     pub(crate) const UNRANKED: Self = Self(0);
+    /// The lowest cost of a ranked path.
+    pub(crate) const LOWEST: Self = Self::of(Kind::PrivateLan, true);
     /// The lowest cost of a path on which an address is translated.
     pub(crate) const NAT: Self = Self::of(Kind::Nat, false);
     /// An address that is worth a dial only if no other works.
@@ -57,6 +60,28 @@ impl Cost {
         let lowest = if is_translated { Self::NAT } else { ours };
         // The cap keeps a working session ahead of a broken one, whatever the peer states.
         ours.max(theirs).max(lowest).min(Self::LAST_RESORT)
+    }
+}
+
+/// The place of a path in the order of preference. The lowest is the best.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Rank {
+    /// The cost, lowered if the path is named.
+    preference: u32,
+    cost: Cost,
+}
+
+impl Rank {
+    /// A named path beats every discovered one, but a named tunnel beats only other tunnels.
+    pub(crate) fn new(cost: Cost, is_named: bool) -> Self {
+        let preference = if !is_named || cost >= Cost::LAST_RESORT {
+            cost.0
+        } else if cost.0 % 100 >= Kind::Tunnel as u32 {
+            cost.0.min(Cost::of(Kind::Tunnel, false).0 - 1)
+        } else {
+            0
+        };
+        Self { preference, cost }
     }
 }
 
@@ -127,6 +152,9 @@ impl LocalNics {
         }
         let is_trusted =
             theirs.is_some_and(|nic| nic.is_trusted) && self.all.iter().any(|nic| nic.is_trusted);
+        if kind == Kind::PublicRoute && address.is_ipv4() && !is_trusted && self.is_behind_nat() {
+            return Cost::NAT;
+        }
         Cost::of(kind, is_trusted).to(address)
     }
 

@@ -33,7 +33,8 @@ use crate::wire::Message;
 
 /// Timeout for the handshake, and separately for receiving the peer's record after the handshake.
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Fallback timeout for a dial. The I/O layer normally reports the result within 5 s.
+/// Fallback timeout for a dial. The I/O layer normally reports the result within 5 s, after up to
+/// 4 s for DNS.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A dial whose result the I/O layer has not reported yet.
@@ -166,6 +167,7 @@ impl Connector {
             },
             replaces_broken: key.and_then(|key| self.dialer.session_cost(key))
                 == Some(Cost::BROKEN),
+            is_named: Some(key.is_some_and(|key| self.dialer.is_named(key))),
         };
 
         let mut config = self.config.clone();

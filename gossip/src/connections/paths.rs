@@ -1,9 +1,9 @@
 //! Chooses among the sessions with one peer. The *active* one carries the gossip, and the data
 //! plane sends the containers' frames to the same address.
 //!
-//! Both sides switch to the cheapest session, or among equals to the newest, once it has answered a
-//! ping. The peer with the lower name closes the others. A session stays open throughout, so
-//! neither side reports the other as lost.
+//! Both sides switch to the best session, once it has answered a ping. Among equals, the path in
+//! use stays, and on it the newest session wins. The peer with the lower name closes the others. A
+//! session stays open throughout, so neither side reports the other as lost.
 //!
 //! A session on a path that has failed before is first on *probation*: it must answer every ping
 //! for a while. So a flapping line gets no traffic.
@@ -13,11 +13,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use super::{Connections, Link, SessionHandle};
-use crate::addresses::Cost;
+use crate::addresses::{Cost, Rank};
 use crate::dialer::Path;
 use crate::event::ConnectionId;
 use crate::peer::PeerName;
 use crate::target::{Target, TransportKind};
+use crate::wire::Message;
 
 /// How long a session may answer while its path carries no frames.
 const FRAMES_TIMEOUT: Duration = Duration::from_secs(5);
@@ -25,7 +26,7 @@ const FRAMES_TIMEOUT: Duration = Duration::from_secs(5);
 /// each return to a path with a closed UDP port loses them until this has passed.
 const FRAMES_TIMEOUT_ON_RETURN: Duration = Duration::from_millis(500);
 
-/// The extra time to answer for a session on probation, and for the active one when a worse opens.
+/// The extra time to answer for a session on probation, and for the active one when another opens.
 const PING_GRACE: Duration = Duration::from_secs(1);
 
 const PROBATION: Duration = Duration::from_secs(15);
@@ -72,9 +73,25 @@ impl Link {
         let local_ip = |link: &Self| link.connected.local.map(|local| local.ip());
         self.connected.remote.ip() == other.connected.remote.ip()
             && local_ip(self) == local_ip(other)
+            && self.seen_as == other.seen_as
     }
 
-    pub(super) fn rank(&self) -> Cost {
+    /// Whether this session must be better than `active` to replace it. An unranked one follows the
+    /// latest dial.
+    fn is_rival_of(&self, active: &Self) -> bool {
+        self.cost != Cost::UNRANKED && !self.has_same_path(active)
+    }
+
+    pub(super) fn rank(&self) -> Rank {
+        Rank::new(self.current_cost(), self.is_named == Some(true))
+    }
+
+    /// The rank once the path has proved to work.
+    fn best_rank(&self) -> Rank {
+        Rank::new(self.cost, self.is_named == Some(true))
+    }
+
+    fn current_cost(&self) -> Cost {
         if self.frames == Frames::Broken {
             Cost::BROKEN
         } else if self.probation.is_some() {
@@ -99,12 +116,13 @@ impl Connections {
             return;
         };
         let connection = active.handle.connection;
+        let keeps_active = (active.rank(), false) < (link.rank(), link.is_rival_of(active));
         if connection == new.connection {
             self.follow_active(new.peer, now);
         } else if replaces_broken && !active.has_same_path(link) {
             self.give_up_path(connection, now);
-        } else if active.rank() < link.rank() && !active.liveness.is_suspect() {
-            // The peer may have dialled a worse path because it has lost this one.
+        } else if keeps_active && !active.liveness.is_suspect() {
+            // The peer may have dialled another path because it has lost this one.
             self.ping(connection, |liveness| liveness.verify(PING_GRACE, now));
         }
     }
@@ -112,14 +130,18 @@ impl Connections {
     /// Puts a new session on probation, if it would draw traffic back to a path that has failed.
     fn begin_probation(&mut self, new: SessionHandle, now: Instant) {
         let established = self.link(new.peer).filter(|link| link.deadline.is_none());
-        let Some(active_rank) = established.map(Link::rank) else {
+        let Some((active, link)) = established.zip(self.links.get(&new.connection)) else {
             return;
         };
+        if active.has_same_path(link) && active.frames != Frames::Broken {
+            return;
+        }
+        let active_rank = active.rank();
         let Some(link) = self.links.get_mut(&new.connection) else {
             return;
         };
         let held_until = self.connector.dialer.held_until(new.peer, link.remote_ip());
-        if held_until.is_some() && link.cost < active_rank {
+        if held_until.is_some() && link.best_rank() < active_rank {
             link.deadline = None; // The peer's record has come on the active session.
             link.probation = Some(Probation {
                 until: now + PROBATION,
@@ -146,14 +168,21 @@ impl Connections {
         let Some(peer) = self.peers.get_mut(&name) else {
             return;
         };
-        if peer.connections.len() <= 1 {
+        let [_, .., active] = peer.connections[..] else {
             return;
-        }
+        };
 
         // The best goes last, because the last of `peer.connections` is the active session. A
         // higher ID is a newer connection.
         let mut ranked = peer.connections.clone();
-        ranked.sort_by_key(|id| (Reverse(self.links[id].rank()), *id));
+        ranked.sort_by_key(|id| {
+            let link = &self.links[id];
+            (
+                Reverse(link.rank()),
+                !link.is_rival_of(&self.links[&active]),
+                *id,
+            )
+        });
         let Some((best, others)) = ranked.split_last() else {
             return;
         };
@@ -162,7 +191,7 @@ impl Connections {
             return;
         }
 
-        let has_moved = peer.connections.last() != Some(best);
+        let has_moved = active != *best;
         peer.connections.clone_from(&ranked);
         // The first report waits for the peer's record. This one only announces a switch.
         if peer.reported.is_some() {
@@ -174,15 +203,37 @@ impl Connections {
 
         // If both sides closed sessions, each could close the one that the other has chosen.
         if self.me < name {
-            let cost = self.links[best].cost;
+            let rank = self.links[best].best_rank();
             for other in others {
                 let link = &self.links[other];
-                if link.probation.is_some() && link.cost < cost {
+                if link.probation.is_some() && link.best_rank() < rank {
                     continue;
                 }
                 let reason = "replaced by another session with the same peer".into();
                 self.end(*other, &reason, now);
             }
+        }
+    }
+
+    /// Ends the preference for a session, at both ends, if its target has been forgotten.
+    pub(super) fn check_name(&mut self, connection: ConnectionId, now: Instant) {
+        if let Some(link) = self.links.get(&connection)
+            && let Some(key) = &link.key
+            && link.is_named == Some(true)
+            && !self.connector.dialer.is_named(key)
+        {
+            self.send(connection, &Message::Unnamed);
+            self.rank_as_discovered(connection, now);
+        }
+    }
+
+    pub(super) fn rank_as_discovered(&mut self, connection: ConnectionId, now: Instant) {
+        if let Some(link) = self.links.get_mut(&connection)
+            && link.is_named == Some(true)
+        {
+            link.is_named = Some(false);
+            let peer = link.handle.peer;
+            self.follow_active(peer, now);
         }
     }
 
@@ -213,7 +264,9 @@ impl Connections {
         };
         let path = Path {
             address: address.ip(),
-            cost: link.rank(),
+            seen_as: link.seen_as,
+            cost: link.current_cost(),
+            is_named: link.is_named,
             boot: self.peers[&peer].boot,
             is_cross_site: link.handle.is_cross_site,
             is_from_spare_port: self.is_from_spare_port(link),

@@ -1,14 +1,14 @@
 //! Which addresses of a peer are dialled, and in which order.
 //!
-//! Without a session, all are: first the one that was last in use, then the others by their cost.
-//! With a session, only the cheaper ones are, so that traffic returns to a path that has recovered.
+//! Without a session, all are: first the one that was last in use, then the others by their rank.
+//! With a session, only the better ones are, so that traffic returns to a path that has recovered.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use super::damping::Damping;
 use super::{Candidate, Dialer, Key, STAGGER, backoff};
-use crate::addresses::Cost;
+use crate::addresses::{Cost, Rank};
 use crate::event::ConnectionId;
 use crate::identity::Entropy;
 use crate::peer::{BootId, PeerName};
@@ -24,11 +24,27 @@ pub(super) const HIGHER_NAME_DELAY: Duration = Duration::from_millis(400);
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Path {
     pub(crate) address: IpAddr,
+    /// The address that the peer sees of this router.
+    pub(crate) seen_as: Option<IpAddr>,
     pub(crate) cost: Cost,
+    /// Whether either end has dialled it at a named address. `None` where names do not count:
+    /// within a site, and with an older router.
+    pub(crate) is_named: Option<bool>,
     pub(crate) boot: BootId,
     pub(crate) is_cross_site: bool,
     /// Whether this router has dialled from a spare port, whose NAT mapping is of no use to others.
     pub(crate) is_from_spare_port: bool,
+}
+
+impl Path {
+    fn rank(self) -> Rank {
+        Rank::new(self.cost, self.is_named == Some(true))
+    }
+
+    /// Whether this path is named, and no discovered one can replace it.
+    pub(super) fn outranks_discovered(self) -> bool {
+        self.rank() < Rank::new(Cost::LOWEST, false)
+    }
 }
 
 /// What the dialer knows of one peer.
@@ -71,7 +87,10 @@ impl Peer {
             return;
         };
 
-        if new.cost > old.cost {
+        // A path that has only lost its name has not failed.
+        let is_same = (new.address, new.seen_as, new.cost) == (old.address, old.seen_as, old.cost);
+        let is_worse = new.rank() > old.rank() && !is_same;
+        if is_worse {
             let loses_only_frames = new.cost == Cost::BROKEN;
             let hold_down = self.damping.fail(old.address, loses_only_frames, now);
             let hold_down_secs = hold_down.as_secs();
@@ -83,12 +102,14 @@ impl Peer {
             tracing::info!(%peer, address = %old.address, reason, hold_down_secs, "path failed");
         }
         if new.address != old.address {
-            let reason = if !had_session || new.cost > old.cost || old.cost == Cost::BROKEN {
+            let reason = if !had_session || is_worse || old.cost == Cost::BROKEN {
                 "the previous path has failed"
-            } else if new.cost < old.cost {
+            } else if new.outranks_discovered() && !old.outranks_discovered() {
+                "its address was named"
+            } else if new.rank() < old.rank() {
                 "it is better than the previous path"
             } else {
-                "it is as good as the previous path, and newer"
+                "it is as good as the previous path, whose session has ended"
             };
             tracing::info!(%peer, address = %new.address, kind = %new.cost, reason, "path taken");
         }
@@ -263,13 +284,14 @@ impl Dialer {
         self.peers.get(&peer)?.damping.held_until(address)
     }
 
-    /// Schedules staggered dials to a peer's addresses from `due` on, the cheapest first. The
+    /// Schedules staggered dials to a peer's addresses from `due` on, the best first. The
     /// address that was last in use goes first if `prefers_last_used`, and otherwise last.
     fn dial_in_order(&mut self, peer: PeerName, prefers_last_used: bool, mut due: Instant) {
         let mut keys = self.candidates_of(peer);
         keys.sort_by_key(|key| {
             let goes_later = self.is_last_used(key) != prefers_last_used;
-            (goes_later, self.candidates[key].cost)
+            let is_named = key.is_quic() && self.is_named(key);
+            (goes_later, Rank::new(self.candidates[key].cost, is_named))
         });
         for key in keys {
             if let Some(candidate) = self.candidates.get_mut(&key) {
@@ -292,23 +314,36 @@ impl Dialer {
             .candidates
             .get(key)
             .filter(|candidate| candidate.attempt.is_none())?;
-        let Some(session) = self.session_cost(key) else {
+        let Some(session) = self.session(key) else {
             return Some(time);
         };
 
+        let is_target = matches!(key, Key::Target(_));
+        let is_named = is_target && session.is_named.is_some() && self.is_named(key);
+        // The address in use is dialled only to tell the peer that it is named.
+        let adds_name = is_named && session.is_named == Some(false);
         // An unranked session must stay on its network (`Connector::ranks_paths`).
-        if self.is_in_use(key) || session == Cost::UNRANKED {
+        if (self.is_in_use(key) && !adds_name) || session.cost == Cost::UNRANKED {
             return None;
         }
 
         // A host that reaches all peers without its NAT would never hear of its public address. So
         // it dials each public address once, and the peer reports the source that it sees.
-        let shows_own_address =
-            self.seeks_own_address && !candidate.was_dialled && self.can_show_own_address(key);
+        let shows_own_address = self.seeks_own_address
+            && !candidate.was_dialled
+            && !session.outranks_discovered()
+            && self.can_show_own_address(key);
         let path = candidate.peer.zip(candidate.ip(key));
         let held_until = path.and_then(|(peer, address)| self.held_until(peer, address));
         let time = held_until.map_or(time, |until| until.max(time));
-        (candidate.cost < session || shows_own_address).then_some(time)
+        let is_better = Rank::new(candidate.cost, is_named) < session.rank();
+        (is_better || shows_own_address).then_some(time)
+    }
+
+    /// Whether the operator has typed a candidate's address.
+    pub(crate) fn is_named(&self, key: &Key) -> bool {
+        let target = self.candidates.get(&Key::Target(key.target().clone()));
+        target.is_some_and(|target| !target.is_hint)
     }
 
     /// The path of the session with a candidate's peer; `None` without one.

@@ -41,7 +41,9 @@ fn listed(host: u8) -> (Target, Cost) {
 fn path() -> Path {
     Path {
         address: address(2).ip(),
+        seen_as: None,
         cost: Cost::NAT,
+        is_named: None,
         boot: crate::BootId(1),
         is_cross_site: true,
         is_from_spare_port: false,

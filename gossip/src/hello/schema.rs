@@ -28,6 +28,7 @@ impl Schema for Introduction {
             observed_port: self.path.observed_port.to_wire(),
             cost: self.path.cost.0,
             replaces_broken: self.path.replaces_broken,
+            is_named: self.path.is_named,
         }
     }
 
@@ -50,6 +51,7 @@ impl Schema for Introduction {
                 observed_port: Schema::from_wire(wire.observed_port)?,
                 cost: Cost(wire.cost),
                 replaces_broken: wire.replaces_broken,
+                is_named: wire.is_named,
             },
         })
     }

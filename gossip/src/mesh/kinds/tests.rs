@@ -221,6 +221,7 @@ fn messages() -> Vec<(&'static str, Message)> {
             "observed",
             Message::Observed(([192, 0, 2, 1], 40_000).into()),
         ),
+        ("unnamed", Message::Unnamed),
         ("ping", Message::Ping(300)),
         ("pong", Message::Pong(300)),
         (
@@ -255,7 +256,8 @@ fn messages() -> Vec<(&'static str, Message)> {
 fn the_messages_of_version_0_1_keep_their_meaning() {
     let mut golden = Golden::parse(concat!(
         include_str!("../../../../tests/golden/0.1/entries/messages.txt"),
-        include_str!("../../../../tests/golden/0.1/entries/observed.txt")
+        include_str!("../../../../tests/golden/0.1/entries/observed.txt"),
+        include_str!("../../../../tests/golden/0.1/entries/unnamed.txt")
     ));
     for (name, message) in messages() {
         if let Some(fields) = golden.take(name, &[&message.encode()]) {
