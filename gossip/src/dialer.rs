@@ -315,6 +315,19 @@ impl Dialer {
     }
 
     /// A handshake is risked on the first dial, and by a gateway that seeks its first link.
+    ///
+    /// The first row that applies decides:
+    ///
+    /// | The dial | Mode |
+    /// |---|---|
+    /// | is over TCP | `Handshake` |
+    /// | is a repeated one that [awaits the line](Self::awaits_line) | `FastProbe` |
+    /// | goes to the address in use | `ProbeWithoutSparePort` |
+    /// | has no session, is [expected](Self::is_expected), and is first or cut off | `Handshake` |
+    /// | has no session, is first, and crosses no NAT | `Handshake` |
+    /// | is first, is expected, or has once succeeded | `Probe` |
+    /// | is one in [`DIALS_PER_SPARE_PORT`] | `Probe` |
+    /// | is any other | `ProbeWithoutSparePort` |
     fn mode(&self, key: &Key, candidate: &Candidate) -> DialMode {
         if !key.is_quic() {
             return DialMode::Handshake;
@@ -360,6 +373,20 @@ impl Dialer {
     }
 
     /// Decides how soon a candidate is dialled again after `error`.
+    ///
+    /// It is *needed* if it is [expected](Self::is_expected) and its peer has no session. The first
+    /// row that applies decides:
+    ///
+    /// | The candidate | The failure | Priority |
+    /// |---|---|---|
+    /// | [awaits the line](Self::awaits_line) | only the probe has passed | `Normal` |
+    /// | any | only the probe has passed | `Speculative` |
+    /// | is not needed | a wrong secret | `Speculative` |
+    /// | is needed, is one of [`FEW_TARGETS`], and has a known peer | any | `Urgent` |
+    /// | awaits the line | silence | `Urgent` |
+    /// | is needed | a refusal, or any without a probe | `Normal` |
+    /// | is needed, opens a NAT, or has once succeeded | any | `Probe` |
+    /// | any | any | `Speculative` |
     fn priority(&self, key: &Key, candidate: &Candidate, error: &ConnectionError) -> Priority {
         let is_target = matches!(key, Key::Target(_));
         let is_needed = self.session(key).is_none() && self.is_expected(key);
