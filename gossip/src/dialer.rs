@@ -514,6 +514,18 @@ impl Dialer {
         }
     }
 
+    /// After a restart, treats the links of the previous run as just lost, because the host may
+    /// have booted before its line. A hint outlives the first session only if it has answered.
+    pub(crate) fn expect_former_links(&mut self, now: Instant) {
+        let links = self.candidates.iter().filter(|(key, candidate)| {
+            let has_answered = candidate.peer.is_some() || candidate.is_hint;
+            key.is_quic() && self.is_expected(key) && has_answered
+        });
+        for key in links.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
+            self.expect_soon(&key, now);
+        }
+    }
+
     /// Records that a dial has reached this router itself.
     pub(crate) fn ourselves(&mut self, key: &Key, now: Instant) {
         let Some(candidate) = self.end_attempt(key) else {

@@ -62,6 +62,9 @@ impl Mesh {
             self.connections.forget_target(old, now);
         }
         self.connections.connector.dialer.add_hints(hints, now);
+        if self.records().any(|record| record.name != self.me) {
+            self.connections.connector.dialer.expect_former_links(now);
+        }
         self.expect_peers(now);
         self.advance(now);
     }
@@ -151,6 +154,7 @@ impl Mesh {
                     .learn(peer, &[], true, &mut connector.entropy, now);
             }
         }
+        connector.dialer.expect_former_links(now);
     }
 
     /// The first address in the record of a peer in this site.
