@@ -92,6 +92,8 @@ pub(crate) struct Candidate {
     dials: u8,
     /// Whether the current or last dial is a probe.
     is_probe: bool,
+    /// Whether the dial in progress counts in `Dialer::attempts`.
+    has_slot: bool,
     /// The dial in progress.
     pub(crate) attempt: Option<ConnectionId>,
     /// Whether this router's credentials have changed since the last dial began.
@@ -163,6 +165,8 @@ pub(crate) struct Dialer {
     waiting: Timers<Key>,
     /// The number of dials in progress, without probes, which would crowd the others out.
     attempts: usize,
+    /// When the unanswered dials to host names give up their slots, since they may wait for DNS.
+    resolving: Timers<Key>,
     pub(crate) window: Window,
     /// Whether no dial may start, because the router is waiting for its join token.
     pub(crate) is_paused: bool,
@@ -180,6 +184,7 @@ impl Dialer {
             candidates: BTreeMap::new(),
             waiting: Timers::default(),
             attempts: 0,
+            resolving: Timers::default(),
             window: Window::default(),
             is_paused: false,
             peers: BTreeMap::new(),
@@ -277,10 +282,13 @@ impl Dialer {
         }
     }
 
-    /// When the next dial is due; `None` while dialling is paused or the window is full.
+    /// When the next dial is due, or a slot of a full window is freed; `None` while paused.
     pub(crate) fn due(&self) -> Option<Instant> {
-        if self.is_paused || self.attempts >= self.window.size() {
+        if self.is_paused {
             return None;
+        }
+        if self.attempts >= self.window.size() {
+            return self.resolving.next();
         }
         let lookup = self.lookup.as_ref().map(|lookup| lookup.due);
         self.waiting.next().into_iter().chain(lookup).min()
@@ -293,7 +301,10 @@ impl Dialer {
 
     /// Starts the most overdue dial, if any, and assigns it the connection ID `id`.
     pub(crate) fn start_next(&mut self, id: ConnectionId, now: Instant) -> Option<(Key, DialMode)> {
-        self.due()?;
+        while let Some(key) = self.resolving.take_due(now) {
+            self.free_slot(&key);
+        }
+        self.due().filter(|due| *due <= now)?;
         self.plan_lookup(now);
         let mut key = self.waiting.take_due(now)?;
         // The search for better paths leaves half of the window to the peers that have none.
@@ -310,7 +321,11 @@ impl Dialer {
         candidate.attempt = Some(id);
         candidate.has_stale_credentials = false;
         candidate.tried_since.get_or_insert(now);
-        self.attempts += usize::from(!candidate.is_probe);
+        candidate.has_slot = !candidate.is_probe;
+        self.attempts += usize::from(candidate.has_slot);
+        if key.target().address().is_none() {
+            self.resolving.set(key.clone(), Some(now + STAGGER));
+        }
         Some((key, mode))
     }
 
@@ -419,6 +434,7 @@ impl Dialer {
     /// Records the address that a dial has connected to. The peer's name is known only after the
     /// handshake.
     pub(crate) fn answered(&mut self, key: &Key, address: SocketAddr) {
+        self.resolving.set(key.clone(), None);
         if let Some(candidate) = self.candidates.get_mut(key) {
             candidate.address = Some(address);
         }
@@ -555,12 +571,18 @@ impl Dialer {
     }
 
     fn end_attempt(&mut self, key: &Key) -> Option<&mut Candidate> {
+        self.free_slot(key);
         let candidate = self.candidates.get_mut(key)?;
-        if candidate.attempt.is_some() {
-            candidate.attempt = None;
-            self.attempts -= usize::from(!candidate.is_probe);
-        }
+        candidate.attempt = None;
         Some(candidate)
+    }
+
+    fn free_slot(&mut self, key: &Key) {
+        self.resolving.set(key.clone(), None);
+        if let Some(candidate) = self.candidates.get_mut(key) {
+            self.attempts -= usize::from(candidate.has_slot);
+            candidate.has_slot = false;
+        }
     }
 }
 

@@ -236,7 +236,7 @@ fn the_number_of_dials_in_progress_is_limited() {
     let start = origin();
     let mut dialer = Dialer::new(lower());
     for number in 1..100u16 {
-        dialer.add_target(format!("host:{number}").parse().unwrap(), start);
+        dialer.add_target(format!("10.0.0.1:{number}").parse().unwrap(), start);
     }
     let mut started = 0;
     while dialer.start_next(ConnectionId(1), start).is_some() {
@@ -423,4 +423,17 @@ fn peers_behind_one_nat_do_not_delay_a_lookup() {
 
     waits(&mut dialer, 4, start);
     assert_eq!(dialer.failed_addresses(outside).len(), 1);
+}
+
+#[test]
+fn names_that_wait_for_dns_do_not_fill_the_window() {
+    let start = origin();
+    let mut dialer = Dialer::new(lower());
+    for number in 0..Window::default().size() {
+        dialer.add_target(format!("host{number}").parse().unwrap(), start);
+        dial(&mut dialer, start);
+    }
+    dialer.add_target(dial_target(2), start);
+    assert_eq!(dialer.due(), Some(start + STAGGER));
+    assert_eq!(dial(&mut dialer, start + STAGGER).1, dial_target(2));
 }

@@ -207,6 +207,7 @@ impl QuicDialer {
     pub(super) async fn dial(
         self,
         target: Target,
+        addresses: Vec<SocketAddr>,
         mode: DialMode,
         limit: Duration,
     ) -> Result<NewConnection, ConnectionError> {
@@ -231,7 +232,7 @@ impl QuicDialer {
         tokio::select! {
             biased;
             true = is_stuck => Err(ConnectionError::OnlyProbesPass),
-            result = try_addresses(&target, limit, connect) => result,
+            result = try_addresses(&target, addresses, limit, connect) => result,
         }
     }
 

@@ -25,6 +25,7 @@ const RESERVED_DESCRIPTORS: RawFd = 12;
 /// address.
 pub(super) async fn dial(
     target: Target,
+    addresses: Vec<SocketAddr>,
     source: IpAddr,
     limit: Duration,
 ) -> Result<NewConnection, ConnectionError> {
@@ -33,7 +34,7 @@ pub(super) async fn dial(
             .await
             .map_err(|error| without_errno(&error).into())
     };
-    try_addresses(&target, limit, attempt).await
+    try_addresses(&target, addresses, limit, attempt).await
 }
 
 /// Formats an OS error without its "(os error N)" suffix.

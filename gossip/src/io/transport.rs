@@ -25,6 +25,7 @@ use tokio::time::timeout;
 use super::connection::{NewConnection, ReadHalf, WriteHalf, read_failure, reason};
 use super::quic::port::{OpenPort, Port, QuicInbox};
 use super::quic::{Quic, QuicConnection};
+use super::resolve::Resolver;
 use super::supervisor::supervise;
 use super::tcp;
 use crate::error::ConnectionError;
@@ -32,7 +33,7 @@ use crate::event::{Connected, ConnectionId, DialMode, Input, Output, WRITE_REPOR
 use crate::identity::Identity;
 use crate::target::{Target, TransportKind};
 
-/// Timeout for a dial, including DNS resolution.
+/// Timeout for a dial, after DNS resolution.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Size of one read, in bytes.
 const READ_SIZE: usize = 16 << 10;
@@ -124,6 +125,7 @@ enum Writer {
 pub struct Transport {
     local: SocketAddr,
     accepting: Task,
+    resolver: Resolver,
     reports: Receiver<Report>,
     reporter: Sender<Report>,
     connections: BTreeMap<ConnectionId, Connection>,
@@ -155,6 +157,7 @@ impl Transport {
         Ok(Self {
             local,
             accepting,
+            resolver: Resolver::new(),
             reports,
             reporter,
             connections: BTreeMap::new(),
@@ -312,14 +315,18 @@ impl Transport {
 
     fn dial(&mut self, connection: ConnectionId, target: Target, mode: DialMode) {
         let reports = self.reporter.clone();
+        let resolving = self.resolver.resolve(target.clone());
         let task = match (target.transport(), &self.quic) {
             (TransportKind::Tcp, _) => {
-                let dialling = tcp::dial(target, self.local.ip(), DIAL_TIMEOUT);
-                tokio::spawn(dial(connection, dialling, reports))
+                let source = self.local.ip();
+                let connect = move |addresses| tcp::dial(target, addresses, source, DIAL_TIMEOUT);
+                tokio::spawn(dial(connection, resolving, connect, reports))
             }
             (TransportKind::Quic, Some(quic)) => {
-                let dialling = quic.dialer.clone().dial(target, mode, DIAL_TIMEOUT);
-                quic.runtime.spawn(dial(connection, dialling, reports))
+                let dialer = quic.dialer.clone();
+                let connect = move |addresses| dialer.dial(target, addresses, mode, DIAL_TIMEOUT);
+                quic.runtime
+                    .spawn(dial(connection, resolving, connect, reports))
             }
             (TransportKind::Quic, None) => {
                 let error = ConnectionError::NotGateway;
@@ -551,15 +558,19 @@ async fn write(
 }
 
 /// Waits for the result of a dial, and reports it.
-async fn dial(
+async fn dial<F: Future<Output = Result<NewConnection, ConnectionError>>>(
     connection: ConnectionId,
-    dialling: impl Future<Output = Result<NewConnection, ConnectionError>>,
+    resolving: impl Future<Output = Result<Vec<SocketAddr>, ConnectionError>>,
+    connect: impl FnOnce(Vec<SocketAddr>) -> F,
     reports: Sender<Report>,
 ) {
-    let result = timeout(DIAL_TIMEOUT, dialling).await.unwrap_or_else(|_| {
-        Err(format!("connection timed out after {} s", DIAL_TIMEOUT.as_secs()).into())
-    });
-    let report = match result {
+    let result = async {
+        let dialling = connect(resolving.await?);
+        timeout(DIAL_TIMEOUT, dialling).await.unwrap_or_else(|_| {
+            Err(format!("connection timed out after {} s", DIAL_TIMEOUT.as_secs()).into())
+        })
+    };
+    let report = match result.await {
         Ok(new) => Report::Dialed { connection, new },
         Err(error) => Report::Input(Input::DialFailed { connection, error }),
     };
