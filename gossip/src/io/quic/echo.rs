@@ -11,6 +11,7 @@
 //! the rest  padding
 //! ```
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -18,13 +19,15 @@ use std::time::Duration;
 use quinn::udp::UdpSocketState;
 use ring::rand::SystemRandom;
 use tokio::net::UdpSocket;
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
 use super::port::{LARGEST_DATAGRAM, Port};
 
 const REQUEST: [u8; 5] = [0xc0, 0x7a, 0x7a, 0x7a, 0x7a];
 const REPLY: [u8; 5] = [0xc1, 0x7a, 0x7a, 0x7a, 0x7a];
 const INTERVAL: Duration = Duration::from_millis(100);
+/// This leaves time for a diagnosis over a satellite.
+const LONGEST_INTERVAL: Duration = Duration::from_millis(250);
 /// How many small replies without a large one are too many for random loss.
 const CONCLUSIVE: u8 = 10;
 /// Two requests fit into a dial, and leave time for the handshake.
@@ -86,6 +89,8 @@ pub(super) async fn probe_from_new_port(local: IpAddr, remote: SocketAddr) -> io
 pub(super) async fn is_path_too_small(local: IpAddr, remote: SocketAddr) -> io::Result<bool> {
     let socket = UdpSocket::bind((local, 0)).await?;
     UdpSocketState::new((&socket).into())?; // Forbids fragmentation, as for QUIC.
+    // The line may be metered or full. So large requests wait for an answer, and follow the RTT.
+    let rtt = measure_rtt(&socket, remote).await?;
     let nonce = new_nonce()?;
     let [small, expected] = [REQUEST, REPLY].map(|kind| [&kind[..], &nonce].concat());
     let mut large = small.clone();
@@ -93,16 +98,13 @@ pub(super) async fn is_path_too_small(local: IpAddr, remote: SocketAddr) -> io::
 
     let mut buffer = vec![0; large.len()];
     let mut small_replies = 0;
-    let mut ticks = interval(INTERVAL);
+    let mut ticks = interval((rtt / 2).clamp(INTERVAL, LONGEST_INTERVAL));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while small_replies < CONCLUSIVE {
         tokio::select! {
             _ = ticks.tick() => {
-                // A send error, such as `EMSGSIZE` from the local interface, counts as loss. The
-                // link may be metered, so a gateway that answers nothing gets only small requests.
-                if small_replies > 0 {
-                    let _ = socket.send_to(&large, remote).await;
-                }
+                // A send error, such as `EMSGSIZE` from the local interface, counts as loss.
+                let _ = socket.send_to(&large, remote).await;
                 let _ = socket.send_to(&small, remote).await;
             }
             received = socket.recv_from(&mut buffer) => match &buffer[..received?.0] {
@@ -113,6 +115,23 @@ pub(super) async fn is_path_too_small(local: IpAddr, remote: SocketAddr) -> io::
         }
     }
     Ok(true)
+}
+
+/// Sends small requests until one is answered. The caller must apply a timeout.
+async fn measure_rtt(socket: &UdpSocket, remote: SocketAddr) -> io::Result<Duration> {
+    let mut sent = BTreeMap::new();
+    loop {
+        let nonce = new_nonce()?;
+        sent.insert(nonce, Instant::now());
+        let mut buffer = [&REQUEST[..], &nonce].concat();
+        let _ = socket.send_to(&buffer, remote).await;
+        if let Ok(received) = timeout(INTERVAL, socket.recv_from(&mut buffer)).await
+            && let Some(nonce) = answered_nonce(&buffer[..received?.0])
+            && let Some(then) = sent.get(&nonce)
+        {
+            return Ok(then.elapsed());
+        }
+    }
 }
 
 #[cfg(test)]
