@@ -11,7 +11,7 @@ const KEPT: usize = SAMPLE + 64;
 const LIFETIME: Duration = Duration::from_secs(30);
 /// The maximum number of consecutive lost heartbeats that count as packet loss. The rest of a
 /// longer run is an outage, and is not counted as lost.
-const LONGEST_RUN: usize = 4;
+pub(crate) const LONGEST_RUN: usize = 4;
 /// The number of most recent heartbeats that are examined for `Summary::lost_recently`.
 const RECENT: usize = 32;
 /// The time window over which the minimum RTT is taken. Using the minimum filters out queueing
@@ -23,6 +23,8 @@ const MIN_RTT_HEARTBEATS: usize = 4;
 
 struct SentHeartbeat {
     sent: Instant,
+    /// Whether `take_outcome` has returned it.
+    is_taken: bool,
     round_trip: Option<Duration>,
 }
 
@@ -33,8 +35,10 @@ pub(crate) struct Summary {
     pub resolved: usize,
     /// How many of the `resolved` heartbeats were lost.
     pub lost: usize,
-    /// Whether one of the latest [`RECENT`] heartbeats was lost.
-    pub lost_recently: bool,
+    /// How many of the latest [`RECENT`] heartbeats were lost.
+    pub lost_recently: usize,
+    /// How many heartbeats have been acknowledged since the last loss.
+    pub clean_run: usize,
     /// The minimum RTT within [`MIN_RTT_WINDOW`].
     pub round_trip: Option<Duration>,
 }
@@ -58,6 +62,7 @@ impl HeartbeatHistory {
         self.heartbeats.truncate(alive.min(KEPT - 1));
         self.heartbeats.push_front(SentHeartbeat {
             sent: now,
+            is_taken: false,
             round_trip: None,
         });
         self.sequence = self.sequence.wrapping_add(1);
@@ -81,6 +86,14 @@ impl HeartbeatHistory {
     pub(crate) fn begin_at(&mut self, sequence: u32) {
         self.heartbeats
             .truncate(self.sequence.wrapping_sub(sequence) as usize + 1);
+    }
+
+    /// Returns whether a heartbeat was lost: each once and in order, when it has reached `age`.
+    pub(crate) fn take_outcome(&mut self, age: Duration, now: Instant) -> Option<bool> {
+        let new = self.heartbeats.partition_point(|one| !one.is_taken);
+        let oldest = self.heartbeats.get_mut(new.checked_sub(1)?)?;
+        oldest.is_taken = now >= oldest.sent + age;
+        oldest.is_taken.then_some(oldest.round_trip.is_none())
     }
 
     /// Computes the statistics. A heartbeat without an ack after `timeout` counts as lost, unless
@@ -114,8 +127,9 @@ impl HeartbeatHistory {
             };
             if (1..=LONGEST_RUN).contains(&run) {
                 summary.lost += 1;
-                summary.lost_recently |= summary.resolved <= RECENT;
+                summary.lost_recently += usize::from(summary.resolved <= RECENT);
             }
+            summary.clean_run += usize::from(summary.lost == 0);
         }
         summary
     }

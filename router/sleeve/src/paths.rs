@@ -5,6 +5,7 @@
 //! the frames that they relay for other hosts.
 
 mod lanes;
+mod loss;
 mod measured;
 
 pub(crate) use measured::MeasuredPath;

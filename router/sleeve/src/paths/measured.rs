@@ -21,13 +21,14 @@
 //! minute when idle, and back off when down.
 //!
 //! All hosts of two sites depend on the link between their gateways, so that link has more frequent
-//! heartbeats, especially while it is losing packets. It may be metered, though: once frames stop,
-//! the interval doubles with each heartbeat. A failure is then still detected within about the gap
-//! between two frames.
+//! heartbeats, and further ones that measure loss (`loss.rs`). It may be metered, though: once
+//! frames stop, the interval doubles with each heartbeat. A failure is then still detected within
+//! about the gap between two frames.
 //!
 //! Only acks prove liveness. Other datagrams from the peer say nothing about the outbound
 //! direction.
 
+use super::loss::LossMeter;
 use crate::{
     chunk::{Control, Heartbeat, MtuProbe},
     counters::PathCounters,
@@ -67,13 +68,11 @@ const LONGEST_TIMEOUT: Duration = Duration::from_millis(300);
 const LINK_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a new path may go without an ack before it is reported as down.
 const TRYING_FOR: Duration = Duration::from_millis(700);
-/// The heartbeat intervals of an inter-site link that is idle, busy or lossy.
+/// The heartbeat intervals of an inter-site link that is idle or busy.
 const LINK_IDLE_INTERVAL: Duration = Duration::from_secs(5);
 const LINK_BUSY_INTERVAL: Duration = Duration::from_millis(100);
-const LINK_LOSING_INTERVAL: Duration = Duration::from_millis(20);
-/// The loss percentage at or above which a link counts as lossy, even if its latest heartbeats were
-/// acknowledged.
-const LOSING: u8 = 7;
+/// On a link that is known to be lossy, only this many lost heartbeats in a row are a miss.
+const LOSSY_MISS: u8 = 6;
 /// The minimum sample size for the loss percentage, in heartbeats. Inter-site links use `SAMPLE`
 /// instead.
 const SMALL_SAMPLE: usize = 32;
@@ -267,6 +266,9 @@ pub(crate) struct Liveness {
     history: HeartbeatHistory,
     /// The statistics of `history`, computed when the last heartbeat was sent.
     summary: Summary,
+    meter: LossMeter,
+    /// The number of heartbeats since the last ack.
+    unanswered: u8,
     retries: u8,
     last_ack: Option<Instant>,
     last_heartbeat: Instant,
@@ -297,6 +299,8 @@ impl Liveness {
             unacked: None,
             history: HeartbeatHistory::default(),
             summary: Summary::default(),
+            meter: LossMeter::default(),
+            unanswered: 0,
             retries: 0,
             last_ack: None,
             last_heartbeat: now,
@@ -336,8 +340,13 @@ impl Liveness {
             .min(self.latest_rtt)
     }
 
-    /// Returns the percentage of recent heartbeats that were lost.
+    /// Returns the loss percentage for reports.
     fn loss(&self) -> u8 {
+        self.recent_loss().max(self.meter.held.unwrap_or(0))
+    }
+
+    /// Returns the percentage of recent heartbeats that were lost.
+    fn recent_loss(&self) -> u8 {
         // The divisor has a minimum, so that one loss among a few heartbeats is not a high rate.
         let fewest = if self.is_site_link {
             SAMPLE
@@ -351,7 +360,8 @@ impl Liveness {
     /// was sent.
     pub(crate) fn has_missed(&self, now: Instant) -> bool {
         let is_silent_since = |sent| self.last_ack.is_none_or(|ack| ack < sent);
-        self.is_overdue(now) && self.unacked.is_some_and(is_silent_since)
+        let is_usual = self.meter.held.is_some() && self.unanswered < LOSSY_MISS;
+        self.is_overdue(now) && self.unacked.is_some_and(is_silent_since) && !is_usual
     }
 
     fn is_overdue(&self, now: Instant) -> bool {
@@ -408,6 +418,7 @@ impl Liveness {
         if !self.is_busy(now) {
             self.next = self.next.min(now);
         } else if self.stage == Stage::Up && self.last_frame != Some(now) {
+            self.meter.record_frame();
             self.active_at = now;
             self.next = self.next.min(now + LINK_BUSY_INTERVAL);
         }
@@ -417,6 +428,7 @@ impl Liveness {
     /// Handles a heartbeat ack. Returns the RTT sample, or `None` for a repeated or unknown ack.
     pub(crate) fn handle_ack(&mut self, sequence: u32, now: Instant) -> Option<Duration> {
         self.last_ack = Some(now);
+        self.unanswered = 0;
         let Some(sample) = self.history.ack(sequence, now) else {
             self.handle_repeated_ack(now);
             return None;
@@ -452,6 +464,7 @@ impl Liveness {
         let sequence = self.history.send(now);
         self.summary = self.history.summary(self.ack_timeout(), now);
         self.last_heartbeat = now;
+        self.unanswered = self.unanswered.saturating_add(1);
         self.credit = self.credit.saturating_sub(1);
         self.next = match self.stage {
             Stage::Trying if now < self.since + TRYING_FOR => now + self.trying_interval(now),
@@ -465,7 +478,7 @@ impl Liveness {
     }
 
     /// Stops waiting for an overdue ack. The path becomes suspect unless another ack has arrived
-    /// meanwhile.
+    /// meanwhile, or the link is lossy and gets another try.
     fn expire_overdue_ack(&mut self, now: Instant) {
         if self.has_missed(now) {
             self.misses += 1;
@@ -473,6 +486,9 @@ impl Liveness {
             self.next = now;
         } else if self.is_overdue(now) {
             self.unacked = None;
+            if self.meter.held.is_some() {
+                self.next = now;
+            }
         }
     }
 
@@ -505,22 +521,17 @@ impl Liveness {
         }
     }
 
-    fn link_interval(&self, now: Instant) -> Duration {
-        let Summary {
-            lost,
-            resolved,
-            lost_recently,
-            ..
-        } = self.summary;
+    fn link_interval(&mut self, now: Instant) -> Duration {
         let silence = now.saturating_duration_since(self.active_at);
-        // On an idle link, a single loss does not start the fast heartbeats that measure the loss
-        // rate.
-        let is_losing = lost > 1 && lost * 100 >= resolved * usize::from(LOSING);
-        if is_losing || (lost_recently && silence < LINK_IDLE_INTERVAL) {
-            LINK_LOSING_INTERVAL
-        } else {
-            silence.clamp(LINK_BUSY_INTERVAL, LINK_IDLE_INTERVAL)
+        let usual = silence.clamp(LINK_BUSY_INTERVAL, LINK_IDLE_INTERVAL);
+        let is_busy = self.is_busy(now) && silence < LINK_IDLE_INTERVAL;
+        let age = self.ack_timeout() + LINK_IDLE_TIMEOUT;
+        while let Some(is_lost) = self.history.take_outcome(age, now) {
+            self.meter.record_outcome(is_lost);
         }
+        self.meter.update(self.summary, self.recent_loss());
+        let extra = self.meter.next_interval(self.summary, is_busy);
+        extra.map_or(usual, |extra| extra.min(usual))
     }
 
     /// Whether this inter-site link has carried a frame within the last [`LINK_BUSY_FOR`].

@@ -279,3 +279,59 @@ fn a_link_that_was_idle_fails_as_fast_as_a_busy_one() {
         );
     }
 }
+
+impl Path {
+    /// Loses heartbeats at random, with a frame every `gap`. Returns the range of reported loss.
+    fn lose(&mut self, loss: f64, seconds: u32, gap: Option<Duration>, seed: u64) -> (u8, u8) {
+        use rand::{RngExt as _, SeedableRng as _};
+        let mut random = rand::rngs::StdRng::seed_from_u64(seed);
+        let end = self.now + SECOND * seconds;
+        let mut frame = gap.map_or(end, |_| self.now);
+        let mut range = (u8::MAX, 0);
+        self.sent = 0;
+        while self.now < end {
+            if let Some(gap) = gap.filter(|_| self.now >= frame) {
+                self.live.record_frame(self.now);
+                frame += gap;
+            }
+            if let Some(sequence) = self.live.timeout(self.now) {
+                self.sent += 1;
+                if !random.random_bool(loss) {
+                    self.live.handle_ack(sequence, self.now + RTT);
+                }
+            }
+            range = (range.0.min(self.live.loss()), range.1.max(self.live.loss()));
+            self.now = self.live.deadline().min(frame).min(end);
+        }
+        range
+    }
+}
+
+#[test]
+fn an_idle_link_shows_its_loss_with_few_heartbeats_until_it_recovers() {
+    for (seed, loss) in (0..12).zip([0.2, 0.28, 0.5].into_iter().cycle()) {
+        let mut link = idle_link();
+        link.lose(loss, 10, Some(MILLI * 100), seed);
+        link.lose(loss, 30, None, seed + 100);
+        let (lowest, _) = link.lose(loss, 600, None, seed + 200);
+        assert!(lowest >= 10, "seed {seed}: {lowest} %");
+        assert!(link.sent < 900, "seed {seed}: {} heartbeats", link.sent);
+        let (lowest, _) = if seed % 2 == 0 {
+            link.lose(0.0, 20, None, seed)
+        } else {
+            link.lose(0.06, 240, None, seed)
+        };
+        assert!(lowest < 10, "seed {seed}: still {lowest} %");
+    }
+}
+
+#[test]
+fn sparse_traffic_shows_high_loss_soon_also_after_minutes_of_low_loss() {
+    let shown = (0..20).filter(|seed| {
+        let mut link = idle_link();
+        link.lose(0.06, 120, Some(SECOND / 2), *seed);
+        link.lose(0.28, 10, Some(SECOND / 2), seed + 100).1 >= 10
+    });
+    let count = shown.count();
+    assert!(count >= 19, "{count}");
+}
