@@ -17,6 +17,7 @@ use super::{
     keys::Keys,
     packet::Transmit,
     path::{LinkSample, Path, PathState, Traffic},
+    pmtu::PLAUSIBLE,
     route::{PeerAddresses, Route, udp_overhead},
 };
 use crate::dataplane::Event;
@@ -55,6 +56,8 @@ pub(crate) struct MeasuredPaths {
     /// Until when the first MTU and lane probes wait, unless traffic needs them. A starting router
     /// staggers them, so that they do not delay its handshakes.
     deferred_until: Option<Instant>,
+    /// When a path to another site last failed or returned. All paths may share the line at fault.
+    last_outage: Option<Instant>,
     last_heartbeat: Option<LastHeartbeat>,
     /// Whether to report the next heartbeat ack on the path in use.
     ping_pending: bool,
@@ -79,6 +82,7 @@ impl MeasuredPaths {
             next_number: 0,
             lanes: Lanes::new(config.lanes, now),
             deferred_until: None,
+            last_outage: None,
             last_heartbeat: None,
             ping_pending: false,
             link_traffic: Traffic::default(),
@@ -156,12 +160,12 @@ impl MeasuredPaths {
     }
 
     /// Returns the properties of the inter-site path in use. `None` within a site, or while MTU
-    /// discovery is running.
+    /// discovery has no plausible result.
     pub(crate) fn inter_site_path(&mut self) -> Option<InterSitePath> {
         let other_site = self.other_site;
-        let path = self
-            .in_use()
-            .filter(|path| other_site && path.mtu.is_settled())?;
+        let path = self.in_use().filter(|path| {
+            other_site && (path.mtu.is_settled() || path.mtu.usable() >= PLAUSIBLE)
+        })?;
         let room = path.mtu.room().saturating_sub(MAX_FRAME_HEADER);
         let is_high_latency = path.live.rtt().is_some_and(|rtt| rtt >= HIGH_LATENCY);
         Some(InterSitePath {
@@ -412,12 +416,18 @@ impl MeasuredPaths {
         has_hop
     }
 
+    /// Whether a path gets MTU probes. Between sites, a detour gets them only once it is in use:
+    /// many are tried just when the line is in trouble.
+    fn may_probe(&self, path: Path) -> bool {
+        let is_unused_relay = self.other_site && !path.is_direct() && self.used() != Some(path);
+        self.deferred_until.is_none() && !is_unused_relay
+    }
+
     /// When [`MeasuredPaths::timeout`] is due.
     pub(crate) fn deadline(&self) -> Option<Instant> {
-        let may_probe = self.deferred_until.is_none();
         self.all
             .iter()
-            .map(|known| known.deadline(may_probe))
+            .map(|known| known.deadline(self.may_probe(known.path)))
             .chain(self.deferred_until)
             .min()
     }
@@ -438,9 +448,14 @@ impl MeasuredPaths {
             self.ping_all(batch.now);
         }
 
-        for known in &mut self.all {
+        for at in 0..self.all.len() {
+            let may_probe = self.may_probe(self.all[at].path);
+            let known = &mut self.all[at];
+            if let Some(time) = self.last_outage {
+                known.mtu.pace_from(time);
+            }
             // The probes go first, so that the MTU is known when the first heartbeat ack arrives.
-            if self.deferred_until.is_none() {
+            if may_probe {
                 known.probe_mtu(keys, batch);
             }
             known.send_heartbeat(keys, batch);
@@ -450,6 +465,10 @@ impl MeasuredPaths {
     /// Reports the paths that have changed since they were last reported.
     pub(crate) fn report(&mut self, events: &mut VecDeque<Event>, now: Instant) {
         for known in &mut self.all {
+            if self.other_site && known.has_failed_or_returned() {
+                self.last_outage = Some(now);
+                known.mtu.pace_from(now);
+            }
             let Some(state) = known.report(now) else {
                 continue;
             };

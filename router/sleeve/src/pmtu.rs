@@ -16,6 +16,9 @@
 //!
 //! A settled path without large datagrams is not probed. Sizes are bytes of the whole IP packet,
 //! like an interface MTU.
+//!
+//! One try of a round can fill a thin line for half a second. So after loss between sites, a path
+//! without large datagrams is *paced*: it probes one size at a time, the largest first.
 
 use std::time::{Duration, Instant};
 
@@ -50,6 +53,12 @@ const SAVED_CHECKS: usize = 4;
 const SPARSE_RATE: u32 = 200;
 /// The maximum number of probes per round.
 const WIDTH: usize = LADDER.len() + 1;
+/// The interval between two paced probes.
+const PACE: Duration = Duration::from_secs(1);
+/// How long probes are paced after loss.
+const PACED_FOR: Duration = Duration::from_secs(5 * 60);
+/// Every path between sites carries this size, so a lower result is due to loss.
+pub(crate) const PLAUSIBLE: u16 = 1280;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
@@ -70,6 +79,11 @@ pub(crate) struct PathMtu {
     /// The probe sizes of the current round that have not been acknowledged, in ascending order.
     waiting: Vec<u16>,
     tries: u8,
+    /// The current try has yet to probe the sizes below this one.
+    unsent_below: u16,
+    paced_until: Instant,
+    /// Until when large datagrams suspend the pacing.
+    busy_until: Instant,
     next: Option<Instant>,
     /// When the last round began.
     checked: Instant,
@@ -101,6 +115,9 @@ impl PathMtu {
             round: 0,
             waiting: Vec::with_capacity(WIDTH),
             tries: 0,
+            unsent_below: 0,
+            paced_until: now,
+            busy_until: now,
             next: None,
             checked: now,
             full_check_at: None,
@@ -148,13 +165,30 @@ impl PathMtu {
         self.search(FLOOR, u16::MAX, now);
     }
 
+    /// Paces the probes for a while, because heartbeats were lost at `time`.
+    pub(crate) fn pace_from(&mut self, time: Instant) {
+        self.paced_until = time + PACED_FOR;
+    }
+
+    fn is_paced(&self, now: Instant) -> bool {
+        (self.busy_until..self.paced_until).contains(&now)
+    }
+
     /// Records that `bytes` were sent, in IP packets of at most `largest` bytes. Returns whether
     /// that has brought the next check forward.
     pub(crate) fn sent(&mut self, bytes: usize, largest: usize, now: Instant) -> bool {
         self.credit = (self.credit + bytes).min(SAVED_CHECKS * self.check_cost());
         // Small packets would survive a reduced MTU, so they cause no check.
-        if self.phase != Phase::Settled || largest <= START.min(self.usable / 2).into() {
+        if largest <= START.min(self.usable / 2).into() {
             return false;
+        }
+        let was_paced = self.is_paced(now);
+        self.busy_until = now + BUSY_CHECK;
+        if self.phase != Phase::Settled {
+            if was_paced {
+                self.next = self.next.min(Some(now + FASTEST_TRY));
+            }
+            return was_paced;
         }
         let interval = if self.credit >= self.check_cost() {
             BUSY_CHECK
@@ -181,6 +215,7 @@ impl PathMtu {
         }
         match self.phase {
             Phase::Settled => self.check(now),
+            _ if self.unsent().next().is_some() => {}
             Phase::Searching if self.tries >= TRIES || self.waiting.is_empty() => {
                 self.end_round(now)
             }
@@ -193,16 +228,34 @@ impl PathMtu {
             return None;
         }
 
-        self.tries += 1;
+        if self.unsent().next().is_none() {
+            self.tries += 1;
+            self.unsent_below = u16::MAX;
+        }
         // Retries can follow quickly, because a late ack for an earlier probe still counts. They
         // must be quick for a path with a 200 ms RTT to recover from an MTU reduction within three
         // seconds.
         let gap = rtt.map_or(FASTEST_TRY, |rtt| (rtt * 3 / 2).max(FASTEST_TRY));
         self.next = Some(now + gap.min(BUSY_CHECK));
+        let mut sizes: Vec<_> = self.unsent().collect();
+        if self.is_paced(now) {
+            // Jumbo sizes go along, because they do not reach a thin line.
+            let largest = sizes.iter().rposition(|size| *size <= 1500);
+            sizes.drain(..largest.unwrap_or(0));
+            self.next = Some(now + PACE);
+        }
+        self.unsent_below = sizes.first().copied().unwrap_or(0);
         Some(Round {
             number: self.round,
-            sizes: self.waiting.clone(),
+            sizes,
         })
+    }
+
+    fn unsent(&self) -> impl Iterator<Item = u16> {
+        self.waiting
+            .iter()
+            .copied()
+            .filter(|size| *size < self.unsent_below)
     }
 
     /// Handles the ack of a probe.
@@ -233,8 +286,12 @@ impl PathMtu {
     }
 
     /// Checks all sizes again after a brief outage, which may have made working sizes appear too
-    /// large.
+    /// large. A paced path leaves that to its next large datagram, unless its MTU is implausible.
     pub(crate) fn recheck(&mut self, now: Instant) {
+        if self.is_paced(now) && (self.usable >= PLAUSIBLE || self.phase != Phase::Settled) {
+            self.full_check_at = Some(now);
+            return;
+        }
         // This abandons the current round: `timeout` starts a check only from `Settled`.
         self.phase = Phase::Settled;
         self.full_check_at = Some(now);
@@ -255,6 +312,7 @@ impl PathMtu {
         self.waiting.clear();
         self.waiting.extend(sizes);
         self.tries = 0;
+        self.unsent_below = 0;
         self.checked = now;
         self.next = Some(now);
     }
@@ -380,6 +438,21 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn a_paced_search_sends_a_probe_a_second_until_traffic_needs_it(
+            limit in 1280_u16..1500,
+            seconds in 0_u16..40,
+        ) {
+            let mut path = Path::new();
+            path.mtu.pace_from(path.now);
+            path.mtu.handle_too_large(8896, path.now);
+            path.run(limit, Duration::from_secs(seconds.into()));
+            // An ack of the largest size starts the next round at once.
+            prop_assert!(path.sent <= usize::from(seconds) + 2, "{}", path.sent);
+            path.busy(limit, Duration::from_secs(2));
+            prop_assert!((limit - STEP..=limit).contains(&path.mtu.usable()));
+        }
+
         #[test]
         fn any_path_mtu_is_found_within_three_seconds(limit in 300_u16..=1500) {
             let mut path = Path::new();

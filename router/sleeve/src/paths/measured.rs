@@ -175,6 +175,12 @@ impl MeasuredPath {
         }
     }
 
+    /// Whether the path has begun or ceased to miss heartbeats since its last report.
+    pub(crate) fn has_failed_or_returned(&self) -> bool {
+        let was_silent = matches!(self.reported, PathState::Suspect | PathState::Down);
+        was_silent != matches!(self.live.stage, Stage::Suspect | Stage::Down)
+    }
+
     /// Returns the state of the path if it should be reported to the control plane again, and
     /// records it as reported. Also has the MTU checked again after an outage, during which lost
     /// probes may have lowered it.
