@@ -189,6 +189,10 @@ impl Sim {
             directory,
             ..
         } = &self.nodes[node];
+        let named = self.underlay.iter().flat_map(|underlay| &underlay.targets);
+        let named = named
+            .filter(|(from, _)| *from == node)
+            .map(|(_, address)| Target::quic((*address, DEFAULT_PORT).into()));
         let config = MeshConfig {
             identity: self.identity(node),
             cluster_id: options.cluster_id,
@@ -208,6 +212,7 @@ impl Sim {
                 .targets
                 .iter()
                 .map(|node| Target::tcp(Self::address(*node)))
+                .chain(named)
                 .collect(),
             cluster_entries: self.nodes[node].cluster_entries.clone(),
             directory: directory.clone(),

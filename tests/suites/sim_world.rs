@@ -10,9 +10,10 @@ use rayon::prelude::*;
 use weft_tests::seeds;
 use weft_tests::world::{
     Policies, Sabotage, Shape, blocked_udp, booted_alone, deleted_node_and_partition,
-    detour_appears_late, partition_beyond_remove_after, relays_fail_in_turn, removed_while_running,
-    replaced_machines, replaced_plain_hosts, restarted_with_stale_records,
-    rolled_back_beside_one_member, run, sites_apart_for_minutes,
+    detour_appears_late, lossy_link_stays_unused, partition_beyond_remove_after,
+    relays_fail_in_turn, removed_while_running, replaced_machines, replaced_plain_hosts,
+    restarted_with_stale_records, rolled_back_beside_one_member, run, sites_apart_for_minutes,
+    thin_line_returns,
 };
 
 #[global_allocator]
@@ -119,6 +120,38 @@ fn regression_idle_hosts_of_two_sites_find_each_other_after_a_long_partition() -
 #[test]
 fn regression_a_gateway_leaves_its_lossy_link_for_a_detour_that_appears_later() -> Result<()> {
     detour_appears_late().map_err(|error| anyhow!(error))
+}
+
+/// Each seed has its own queue and length of the outage.
+fn thin_lines(sites: usize, kbits: u16, count: u64) -> Result<()> {
+    let failure = |seed| {
+        let queue = Duration::from_millis(match seed % 3 {
+            0 => 1000,
+            1 => 8000,
+            _ => 200,
+        });
+        let outage = Duration::from_secs(2 + (18 + seed * 37) % 100);
+        let error = thin_line_returns(sites, kbits, queue, outage).err()?;
+        Some(format!("seed {seed}: {error}"))
+    };
+    let failures: Vec<_> = seeds(0..count).filter_map(failure).collect();
+    ensure!(failures.is_empty(), "{}", failures.join("\n"));
+    Ok(())
+}
+
+#[test]
+fn a_thin_line_among_five_sites_works_soon_after_an_outage() -> Result<()> {
+    thin_lines(5, 128, 3)
+}
+
+#[test]
+fn at_scale_a_thin_line_among_twenty_sites_works_soon_after_an_outage() -> Result<()> {
+    thin_lines(20, 1000, 1)
+}
+
+#[test]
+fn a_lossy_link_that_was_left_stays_unused_and_costs_little() -> Result<()> {
+    lossy_link_stays_unused().map_err(|error| anyhow!(error))
 }
 
 #[test]

@@ -25,6 +25,7 @@
 //!                          container IPv6
 //!  sites.rs                gateways and addresses
 //!  nat.rs, quic.rs, wan.rs what lies between the sites
+//!  line.rs                 a line with a finite rate
 //!  duplicates.rs           a host is removed while it runs, and its addresses are used twice
 //!  fleet.rs                hosts and Kubernetes nodes that are replaced
 //! ```
@@ -44,6 +45,7 @@ mod fleet;
 mod frame;
 mod host;
 mod kernel;
+mod line;
 mod nat;
 mod native;
 mod network;
@@ -98,7 +100,10 @@ pub use fleet::{
     replaced_plain_hosts,
 };
 pub use policies::Policies;
-pub use regressions::{detour_appears_late, relays_fail_in_turn, sites_apart_for_minutes};
+pub use regressions::{
+    detour_appears_late, lossy_link_stays_unused, relays_fail_in_turn, sites_apart_for_minutes,
+    thin_line_returns,
+};
 pub use scenario::{Outcome, SeedFailure, Shape, run};
 pub use secrecy::recorded_and_seized;
 

@@ -6,6 +6,7 @@
 
 mod nat;
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use ipnet::IpNet;
@@ -57,6 +58,8 @@ pub struct Machine {
     pub has_second_nic: bool,
     /// Whether it is on the VPN, which spans all clouds.
     pub has_vpn: bool,
+    /// Whether it also answers at a [backup address](Underlay::backup), from which it never dials.
+    pub has_backup: bool,
 }
 
 /// The network that a connection takes, the best first.
@@ -105,6 +108,8 @@ pub struct Underlay {
     pub has_sites: bool,
     /// The networks that have failed, each with its cloud.
     pub outages: Vec<(u8, Medium)>,
+    /// The addresses in other sites that the operator has named, each with the host that dials it.
+    pub targets: Vec<(NodeId, IpAddr)>,
 }
 
 impl Underlay {
@@ -121,6 +126,7 @@ impl Underlay {
             machines: Vec::new(),
             has_sites: has_offices || below(3) == 0,
             outages: Vec::new(),
+            targets: Vec::new(),
         };
         for cloud in 0..count {
             // All hosts must be able to dial the first, so its cloud is never `Edge::Nat`.
@@ -153,9 +159,56 @@ impl Underlay {
                 number: *number,
                 has_second_nic: below(2) == 0,
                 has_vpn: below(2) == 0,
+                has_backup: false,
             });
         }
+        for node in 0..underlay.machines.len() {
+            let is_public = underlay.cloud(node).edge == Edge::Public;
+            underlay.machines[node].has_backup = is_public && below(2) == 0;
+        }
+        underlay.targets = underlay.possible_targets();
+        underlay.targets.retain(|_| below(4) == 0);
         underlay
+    }
+
+    /// Each host with each address at which it can dial another site.
+    pub(super) fn possible_targets(&self) -> Vec<(NodeId, IpAddr)> {
+        let nodes = 0..self.machines.len();
+        let on_nics = nodes.clone().flat_map(|node| self.addresses(node));
+        let mut addresses: BTreeSet<_> = on_nics.map(|(_, net)| net.addr()).collect();
+        addresses.extend(nodes.clone().map(|node| self.public(node)));
+        let all = nodes.flat_map(|from| addresses.iter().map(move |address| (from, *address)));
+        all.filter(|&(from, address)| {
+            self.route(from, address)
+                .is_some_and(|route| self.site(route.to) != self.site(from))
+        })
+        .collect()
+    }
+
+    /// The working paths between two hosts that either has named, without tunnels. A path is the
+    /// address that each sees of the other.
+    pub fn named_paths(&self, one: NodeId, two: NodeId) -> Vec<[IpAddr; 2]> {
+        let path = |&(from, address): &(NodeId, IpAddr)| {
+            let Route {
+                to, remote, medium, ..
+            } = self.route(from, address)?;
+            if medium == Medium::Tunnel || !self.is_up([from, to], medium) {
+                None
+            } else if [from, to] == [one, two] {
+                Some(remote)
+            } else {
+                ([from, to] == [two, one]).then_some([remote[1], remote[0]])
+            }
+        };
+        self.targets.iter().filter_map(path).collect()
+    }
+
+    /// The public address of a second provider or, behind NAT, of a standby modem.
+    pub fn backup(&self, node: NodeId) -> Option<IpAddr> {
+        let machine = self.machines[node];
+        machine
+            .has_backup
+            .then(|| [198, 18, machine.cloud, 100 + machine.number].into())
     }
 
     /// Three sites of one host: a public hub, and two offices whose NATs change ports.
@@ -175,6 +228,7 @@ impl Underlay {
             number: 1,
             has_second_nic: false,
             has_vpn: false,
+            has_backup: false,
         };
         Self {
             clouds: vec![
@@ -185,6 +239,7 @@ impl Underlay {
             machines: (0..3).map(machine).collect(),
             has_sites: true,
             outages: Vec::new(),
+            targets: Vec::new(),
         }
     }
 
@@ -211,13 +266,15 @@ impl Underlay {
         [198, 18, cloud, host].into()
     }
 
-    /// The addresses of a host, each with its interface: `eth0`, `eth1`, `line` or `vpn`.
+    /// The addresses of a host, each with its interface: `eth0`, `eth1`, `line`, `vpn` or
+    /// `backup`.
     pub fn addresses(&self, node: NodeId) -> Vec<(&'static str, IpNet)> {
         let Machine {
             cloud,
             number,
             has_second_nic,
             has_vpn,
+            ..
         } = self.machines[node];
         let Cloud {
             edge,
@@ -247,6 +304,7 @@ impl Underlay {
             let address = [100, 64, cloud, number].into();
             all.push(("vpn", IpNet::new_assert(address, 16)));
         }
+        all.extend(self.backup(node).map(|address| ("backup", address.into())));
         all
     }
 
@@ -328,6 +386,16 @@ impl Underlay {
             return Some(without_nat(to, *source, Medium::Routed));
         }
 
+        if let Some(to) = nodes
+            .clone()
+            .find(|node| self.backup(*node) == Some(address))
+        {
+            return Some(Route {
+                remote: [address, self.public(from)],
+                ..without_nat(to, own[0].1, Medium::Routed)
+            });
+        }
+
         let to = nodes.find(|node| self.public(*node) == address)?;
         let edge = self.cloud(to).edge;
         let is_open = edge != Edge::Nat && (edge == Edge::Hairpin || !is_near(to));
@@ -348,8 +416,12 @@ impl Underlay {
         node == 0 || (0..self.machines.len()).any(can_be_dialled)
     }
 
-    /// The best network over which one of two hosts can dial the other.
+    /// The best network over which one of two hosts can dial the other. A named one goes first.
     fn best_medium(&self, one: NodeId, two: NodeId) -> Option<Medium> {
+        let named = self.named_paths(one, two).into_iter();
+        if let Some(medium) = named.map(|path| self.medium(one, path[0])).min() {
+            return Some(medium);
+        }
         let media = |from, to| {
             let public = self.can_learn_public(to).then(|| self.public(to));
             let addresses = self

@@ -14,10 +14,13 @@ use weft_gossip::{ConnectionId, TransportKind, WRITE_REPORT_BYTES};
 
 use super::World;
 use super::events::{Events, HostId};
+use super::line::Line;
 use super::paths::{Paths, Traffic};
 
 /// TCP notices within this time that a path is open again.
 const LONGEST_BACKOFF: Duration = Duration::from_secs(1);
+/// The headers of a segment, in bytes.
+const HEADERS: usize = 60;
 
 /// A TCP segment, or the reason why the other end closed.
 pub(super) type Segment = Result<Vec<u8>, &'static str>;
@@ -42,6 +45,7 @@ pub(super) struct Network {
     /// Since the start of the world.
     pub(super) now: Duration,
     pub(super) paths: Paths,
+    pub(super) line: Option<Line>,
     pub(super) events: Events,
     connections: BTreeMap<u64, [End; 2]>,
     /// Maps a router's connection IDs to connection ends. `None` while dialling.
@@ -55,6 +59,7 @@ impl Network {
         Self {
             now: Duration::ZERO,
             paths,
+            line: None,
             events: Events::default(),
             connections: BTreeMap::new(),
             by_id: BTreeMap::new(),
@@ -78,7 +83,17 @@ impl Network {
         arrives: impl FnOnce(&mut World) + Clone + 'static,
     ) {
         for delay in self.paths.packet(from, to, traffic, size) {
-            self.after(delay, arrives.clone());
+            if let Some(wait) = self.cross_line((from, to), size) {
+                self.after(delay + wait, arrives.clone());
+            }
+        }
+    }
+
+    /// Passes a packet to the [`Line`], if there is one.
+    pub(super) fn cross_line(&mut self, path: (HostId, HostId), size: usize) -> Option<Duration> {
+        match &mut self.line {
+            Some(line) => line.carry(path, size, self.now),
+            None => Some(Duration::ZERO),
         }
     }
 
@@ -228,10 +243,16 @@ impl Network {
     }
 
     fn put(&mut self, connection: u64, end: usize, segment: Segment) {
+        let Some(path) = self.hosts(connection, end) else {
+            return;
+        };
+        let size = HEADERS + segment.as_ref().map_or(0, Vec::len);
+        // A dropped segment costs a timeout, and then waits in the queue.
+        let wait = self.cross_line(path, size).unwrap_or(3 * LONGEST_BACKOFF);
         let Some(ends) = self.connections.get_mut(&connection) else {
             return;
         };
-        let takes = self.paths.segment(ends[1 - end].host, ends[end].host);
+        let takes = wait + self.paths.segment(path.0, path.1);
         let End {
             arriving,
             under_way,

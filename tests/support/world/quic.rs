@@ -18,6 +18,8 @@ use super::{DIAL_ATTEMPTS, DIAL_PAUSE, World};
 const HANDSHAKE: Duration = Duration::from_millis(100);
 /// The size of a handshake packet, in bytes. It is small, because streams ignore the path MTU.
 const PACKET: usize = 100;
+/// What a handshake sends in each direction, in bytes.
+const HANDSHAKE_SIZE: usize = 2500;
 
 /// The QUIC endpoint of a running router.
 #[derive(Debug, Default)]
@@ -106,6 +108,8 @@ impl World {
             .paths
             .packet(host, gateway, Traffic::Sleeve, PACKET)
             .first()?;
+        self.network.cross_line((host, gateway), HANDSHAKE_SIZE)?;
+        self.network.cross_line((gateway, host), HANDSHAKE_SIZE)?;
         self.nat.route(server, seen_as, now)?;
         self.network
             .paths

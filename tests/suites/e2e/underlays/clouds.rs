@@ -6,6 +6,7 @@
 //!                  └────────────────────── VPN, private line ───────────────┘
 //! ```
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -93,7 +94,7 @@ fn configure(host: &Host, underlay: &Underlay, node: usize) -> Result<()> {
     }
     for (interface, address) in underlay.addresses(node) {
         let segment = match interface {
-            "eth0" => cloud,
+            "eth0" | "backup" => cloud,
             "eth1" => SECOND_LANS + cloud,
             "line" => LINE,
             _ => VPN,
@@ -104,7 +105,7 @@ fn configure(host: &Host, underlay: &Underlay, node: usize) -> Result<()> {
             host.netns()
                 .ip(&format!("route add 172.16.0.0/16 dev eth{LINE}"))?;
         }
-        if segment == cloud {
+        if interface == "eth0" {
             let gateway = address
                 .hosts()
                 .nth(if address.addr().is_ipv4() { 253 } else { 254 });
@@ -134,7 +135,8 @@ fn build(fabric: &Fabric, underlay: &Underlay) -> Result<(Vec<Host>, Vec<Host>)>
     Ok((hosts, edges.collect::<Result<_>>()?))
 }
 
-/// Sets the hosts up as the README does. Only the first join names an address.
+/// Sets the hosts up as the README does. The first join needs an address, which is forgotten
+/// between sites. Then the targets of the model are named.
 fn set_up(hosts: &mut [Host], underlay: &Underlay) -> Result<()> {
     let typed = format!(
         "{}{}",
@@ -153,6 +155,13 @@ fn set_up(hosts: &mut [Host], underlay: &Underlay) -> Result<()> {
             hosts[node].join_with(&token, &flags)?;
         }
     }
+    if underlay.has_sites {
+        hosts[1].expect(&["peer", "forget", &typed])?;
+    }
+    for &(node, address) in &underlay.targets {
+        let target = format!("quic://{}", SocketAddr::new(address, DEFAULT_PORT));
+        hosts[node].expect(&["peer", "add", &target])?;
+    }
     Ok(())
 }
 
@@ -164,8 +173,10 @@ fn check(
 ) -> Result<()> {
     for &(one, two, medium) in pairs {
         for (from, to) in [(one, two), (two, one)] {
+            let named = underlay.named_paths(from, to);
             wait_direct(&hosts[from], &hosts[to], |address| {
-                underlay.medium(from, address) == medium
+                let is_named = named.iter().any(|path| path[0] == address);
+                underlay.medium(from, address) == medium && (is_named || named.is_empty())
             })?;
         }
         wait_reaches(containers[one].netns(), containers[two].address(), LIMIT)?;
@@ -185,9 +196,15 @@ fn run(fabric: &Fabric, seed: u64) -> Result<()> {
     let moved = 1 + choice % (hosts.len() - 1);
     underlay.machines[moved].number += 50;
     configure(&hosts[moved], &underlay, moved)?;
+    let pairs = underlay.direct_pairs();
     check(&hosts, &containers, &underlay, &pairs)
         .context(format!("after renumbering host{moved}"))?;
 
+    if underlay.has_sites {
+        // The config file brings back the address of the first join.
+        underlay.targets.push((1, underlay.public(0)));
+    }
+    let pairs = underlay.direct_pairs();
     let pair @ (one, two, _) = pairs[choice % pairs.len()];
     Host::kill_all(&mut hosts)?;
     hosts[one].launch(&[])?;

@@ -1,5 +1,8 @@
 //! A path is chosen by the present: ten minutes after the underlay is stable, two routers have a
-//! path as good as that of a cluster which starts there.
+//! path as good as that of a cluster which starts there. It is a named one if any works. While
+//! nothing fails, they leave it only for a better one.
+
+use std::net::IpAddr;
 
 use super::*;
 use crate::sim::underlay::Dependence;
@@ -19,6 +22,9 @@ enum Change {
     RestartNat(u8),
     Renumber(NodeId),
     Restart(NodeId),
+    AddNic(NodeId),
+    Name(NodeId, IpAddr),
+    Forget(NodeId, IpAddr),
 }
 
 /// A simulation, with a stand-in for the data planes.
@@ -53,13 +59,79 @@ impl Cluster {
         in_use(&self.sim, from, to)
     }
 
+    /// The address that each of two hosts sees of the other.
+    fn addresses(&self, one: NodeId, two: NodeId) -> Option<[IpAddr; 2]> {
+        let seen = |from, to| self.sim.mesh(from).session_address(self.sim.name(to));
+        Some([seen(one, two)?.ip(), seen(two, one)?.ip()])
+    }
+
+    /// The order of paths in the guide. The lowest is the best.
+    fn rank(&self, one: NodeId, two: NodeId, path: [IpAddr; 2]) -> (bool, Medium, [bool; 3]) {
+        let is_on_nic = |node, address| {
+            let nics = self.underlay.addresses(node);
+            nics.iter().any(|(_, net)| net.addr() == address)
+        };
+        let is_discovered = !self.underlay.named_paths(one, two).contains(&path);
+        let has_nat = !is_on_nic(two, path[0]) || !is_on_nic(one, path[1]);
+        let is_public = !crate::addresses::is_private(path[0]);
+        let medium = self.underlay.medium(one, path[0]);
+        (
+            is_discovered,
+            medium,
+            [has_nat, is_public, path[0].is_ipv6()],
+        )
+    }
+
+    /// Finds two hosts that are not on their best named path.
+    fn find_ignored_name(&self) -> Option<String> {
+        self.pairs().into_iter().find_map(|(one, two)| {
+            let rank = |path| self.rank(one, two, path);
+            let named = self.underlay.named_paths(one, two);
+            let best = named.iter().copied().map(rank).min()?;
+            let found = self.addresses(one, two);
+            (found.map(rank) != Some(best))
+                .then(|| format!("{one} and {two} take {found:?}, not the best of {named:?}"))
+        })
+    }
+
+    /// Applies a change that breaks no path, and finds a session that moves without a gain.
+    fn find_needless_move(&mut self, change: Change) -> Option<String> {
+        let pairs = self.pairs();
+        let mut paths = Vec::from_iter(pairs.iter().map(|&(one, two)| self.addresses(one, two)));
+        self.apply(change);
+        for _ in 0..600 {
+            // The two ends of a session do not move at the same instant.
+            let is_quiet = (0..100).any(|_| self.sim.run_for(SECOND / 20).is_empty());
+            assert!(is_quiet, "sessions keep moving after {change:?}");
+            for (&(one, two), path) in pairs.iter().zip(&mut paths) {
+                // Only one end may have the new path on probation. The move counts once it is done.
+                if self.path(one, two) != self.path(two, one) {
+                    continue;
+                }
+                let new = self.addresses(one, two);
+                let Some(old) = std::mem::replace(path, new) else {
+                    continue;
+                };
+                let is_gain = |new| self.rank(one, two, new) < self.rank(one, two, old);
+                if new != Some(old) && !new.is_some_and(is_gain) {
+                    return Some(format!(
+                        "{change:?} moves {one} and {two}: {old:?} to {new:?}"
+                    ));
+                }
+            }
+        }
+        None
+    }
+
     fn apply(&mut self, change: Change) {
         let Underlay {
             clouds,
             machines,
             outages,
+            targets,
             ..
         } = &mut self.underlay;
+        let quic = |address| vec![Target::quic((address, DEFAULT_PORT).into())];
         match change {
             Change::Fail(cloud, medium) => outages.push((cloud, medium)),
             Change::SwitchOff(cloud) => outages.extend(MEDIA.map(|medium| (cloud, medium))),
@@ -69,6 +141,17 @@ impl Cluster {
             Change::RestartNat(cloud) => clouds[usize::from(cloud)].nat.restarts += 1,
             Change::Renumber(node) => machines[node].number += 10,
             Change::Restart(node) => self.sim.restart(node, true),
+            Change::AddNic(node) => machines[node].has_second_nic = true,
+            Change::Name(node, address) => {
+                targets.push((node, address));
+                self.sim
+                    .act(node, |mesh, now| mesh.add_targets(quic(address), now));
+            }
+            Change::Forget(node, address) => {
+                targets.retain(|target| *target != (node, address));
+                self.sim
+                    .act(node, |mesh, now| mesh.forget_targets(&quic(address), now));
+            }
         }
         self.sim.set_underlay(self.underlay.clone());
         self.sim.heal();
@@ -152,16 +235,38 @@ fn find_violation(seed: u64) -> Option<String> {
     old.wait(10 * MINUTE);
 
     let new = Cluster::start(seed, old.underlay.clone());
-    old.pairs().into_iter().find_map(|(from, to)| {
+    let worse = old.pairs().into_iter().find_map(|(from, to)| {
         let expected = new.path(from, to)?;
         let found = old.path(from, to);
-        found.is_none_or(|found| found > expected).then(|| {
-            format!(
-                "seed {seed}: {from} to {to} takes {found:?}, not {expected:?}, in {:?} after \
-                 {history:?}",
-                old.underlay
-            )
-        })
+        let is_worse = found.is_none_or(|found| found > expected);
+        is_worse.then(|| format!("{from} to {to} takes {found:?}, not {expected:?}"))
+    });
+    let violation = worse
+        .or_else(|| new.find_ignored_name())
+        .or_else(|| old.find_ignored_name())
+        .or_else(|| find_violation_without_faults(&mut old))?;
+    Some(format!(
+        "seed {seed}: {violation}, in {:?} after {history:?}",
+        old.underlay
+    ))
+}
+
+/// The operator adds a NIC, names an address, and forgets one.
+fn find_violation_without_faults(cluster: &mut Cluster) -> Option<String> {
+    let Cluster { sim, underlay, .. } = cluster;
+    let node = sim
+        .entropy
+        .pick(&Vec::from_iter(0..underlay.machines.len()));
+    let named = sim.entropy.pick(&underlay.possible_targets());
+    let forgotten = sim.entropy.pick(&underlay.targets);
+    let changes = [
+        node.map(Change::AddNic),
+        named.map(|(node, address)| Change::Name(node, address)),
+        forgotten.map(|(node, address)| Change::Forget(node, address)),
+    ];
+    changes.into_iter().flatten().find_map(|change| {
+        let needless = cluster.find_needless_move(change);
+        needless.or_else(|| cluster.find_ignored_name())
     })
 }
 
@@ -173,18 +278,22 @@ fn no_history_leaves_a_worse_path_than_a_new_cluster_gets() {
     assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
 
-/// The hub and the first office also have a private line.
+/// The hub and the first office also have a private line. With every fourth seed, the office names
+/// it.
 fn with_line(seed: u64) -> Cluster {
     let mut underlay = Underlay::offices();
     underlay.has_sites = seed.is_multiple_of(2);
     underlay.clouds[0].has_line = true;
     underlay.clouds[1].has_line = true;
+    if seed % 4 == 2 {
+        underlay.targets.push((1, [172, 16, 0, 1].into()));
+    }
     Cluster::start(seed, underlay)
 }
 
 #[test]
 fn traffic_returns_to_a_private_line_within_a_minute_each_time() {
-    for seed in 0..2 {
+    for seed in 0..3 {
         let mut cluster = with_line(seed);
         for seconds in [8, 8, 600, 8, 90_000, 8] {
             cluster.apply(Change::Fail(1, Medium::Line));
@@ -277,5 +386,53 @@ fn a_site_that_was_off_is_reached_within_seconds() {
         cluster.apply(Change::Repair(cloud));
         cluster.wait(10 * SECOND);
         assert!(full(&cluster.sim, &[0, 1, 2]), "seed {seed}");
+    }
+}
+
+#[test]
+fn a_gateway_that_boots_before_its_line_is_back_within_seconds() {
+    for seed in 0..6 {
+        let mut cluster = Cluster::start(seed, Underlay::offices());
+        if seed % 2 == 0 {
+            cluster.apply(Change::Name(1, cluster.underlay.public(0)));
+            cluster.wait(SECOND);
+        }
+        cluster.apply(Change::SwitchOff(1));
+        cluster.apply(Change::Restart(1));
+        cluster.wait(9 * MINUTE);
+        cluster.apply(Change::RestartNat(1));
+        cluster.apply(Change::Repair(1));
+        cluster.wait(4 * SECOND);
+        assert!(cluster.path(1, 0).is_some(), "seed {seed}");
+    }
+}
+
+#[test]
+fn beside_a_named_path_no_other_is_dialled_until_it_is_forgotten() {
+    let mut underlay = Underlay::offices();
+    underlay.machines.truncate(2);
+    for node in 0..2 {
+        underlay.clouds[node].has_line = true;
+        underlay.clouds[node].has_ipv6 = true;
+        underlay.machines[node].has_backup = true;
+    }
+    for (seed, (node, address)) in (0..).zip(underlay.possible_targets()) {
+        let mut cluster = Cluster::start(seed, underlay.clone());
+        for change in [
+            Change::Name(node, address),
+            Change::Restart(0),
+            Change::Restart(1),
+        ] {
+            cluster.apply(change);
+            cluster.wait(3 * SECOND);
+            assert_eq!(cluster.find_ignored_name(), None, "{change:?}");
+        }
+        let dials = cluster.sim.dials();
+        cluster.apply(Change::AddNic(1));
+        cluster.wait(10 * MINUTE);
+        assert_eq!(cluster.sim.dials(), dials, "{address}");
+        cluster.apply(Change::Forget(node, address));
+        cluster.wait(3 * SECOND);
+        assert_eq!(cluster.path(0, 1), Some(Medium::Line), "{address}");
     }
 }
