@@ -51,8 +51,8 @@ fn path_text(network: &Network, peer: PeerName) -> String {
 
 /// Returns a warning for each bad link of this site.
 fn link_problems(network: &Network) -> impl Iterator<Item = Problem> {
-    let remedy = "check the uplinks of both gateways; meanwhile traffic uses a better link, if \
-                  there is one";
+    let remedy = "check the uplinks of both gateways; meanwhile traffic uses other gateways, if \
+                  their link is better";
     bad_links_here(network).map(move |(here, there, quality)| {
         let finding = match quality.loss {
             0 => format!(
