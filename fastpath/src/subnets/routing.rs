@@ -37,6 +37,9 @@ pub(crate) struct Route {
     pub(crate) is_on_link: bool,
     /// Whether it is in the main table, and the kernel has not derived it from an address.
     pub(crate) is_static: bool,
+    /// Whether it is a host route from DHCP by the next hop of a default route, as systemd-networkd
+    /// adds for each DNS and NTP server.
+    pub(crate) repeats_default: bool,
     pub(crate) has_carrier: bool,
 }
 
@@ -78,11 +81,11 @@ impl HostRouting {
         subnets.own.iter().map(reach).collect()
     }
 
-    /// Returns the working routes, except the default ones.
+    /// Returns the working routes, except the default ones and those that repeat them.
     pub(super) fn specific(&self) -> impl Iterator<Item = &Route> {
         self.routes
             .iter()
-            .filter(|route| route.has_carrier && !route.is_default())
+            .filter(|route| route.has_carrier && !route.is_default() && !route.repeats_default)
     }
 
     pub(super) fn on_link(&self) -> impl Iterator<Item = IpNet> {
@@ -144,6 +147,7 @@ mod tests {
             interface: interface.to_owned(),
             is_on_link: interface != "vpn",
             is_static: interface == "vpn",
+            repeats_default: false,
             has_carrier: interface != "dead",
         });
         HostRouting {

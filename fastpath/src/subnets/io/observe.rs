@@ -1,5 +1,6 @@
 //! Reads the interfaces and routes that Weft did not create.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;
 use std::net::Ipv4Addr;
@@ -148,51 +149,64 @@ pub(super) async fn foreign_routes(
     kernel: &Kernel,
     messages: &[RouteMessage],
 ) -> Result<BTreeSet<Route>, Error> {
-    let mut by_interface = BTreeMap::<u32, Vec<(IpNet, bool, bool)>>::new();
-    for message in messages
+    let unicast = messages
         .iter()
-        .filter(|message| message.header.kind == RouteType::Unicast)
-    {
+        .filter(|message| message.header.kind == RouteType::Unicast);
+    let default_hops: Vec<_> = unicast
+        .clone()
+        .filter(|message| message.header.destination_prefix_length == 0)
+        .flat_map(next_hops)
+        .collect();
+    let mut links = BTreeMap::new();
+    let mut routes = BTreeSet::new();
+    for message in unicast {
         let Some(destination) = destination(message) else {
             continue;
         };
-        let mut indices = Vec::from_iter(interface(message));
         let is_main = message.header.table == RouteHeader::RT_TABLE_MAIN;
-        let is_static = is_main && message.header.protocol != RouteProtocol::Kernel;
-        let mut is_on_link = is_main && !indices.is_empty();
-        for attribute in &message.attributes {
-            match attribute {
-                RouteAttribute::Gateway(_) | RouteAttribute::Via(_) => is_on_link = false,
-                RouteAttribute::MultiPath(hops) => {
-                    indices.extend(hops.iter().map(|hop| hop.interface_index))
-                }
-                _ => {}
+        let is_dhcp_host_route = message.header.protocol == RouteProtocol::Dhcp
+            && destination.prefix_len() == destination.max_prefix_len();
+        for (index, gateway) in next_hops(message) {
+            if let Entry::Vacant(entry) = links.entry(index) {
+                entry.insert(foreign_link(kernel, index).await?);
             }
-        }
-        for index in indices {
-            by_interface
-                .entry(index)
-                .or_default()
-                .push((destination, is_on_link, is_static));
-        }
-    }
-    let mut routes = BTreeSet::new();
-    for (index, destinations) in by_interface {
-        let Some((name, link)) = foreign_link(kernel, index).await? else {
-            continue;
-        };
-        let has_carrier = link.header.flags.contains(LinkFlags::LowerUp);
-        for (destination, is_on_link, is_static) in destinations {
+            let Some((name, link)) = &links[&index] else {
+                continue;
+            };
             routes.insert(Route {
                 destination,
                 interface: name.clone(),
-                is_on_link,
-                is_static,
-                has_carrier,
+                is_on_link: is_main && gateway.is_none() && interface(message).is_some(),
+                is_static: is_main && message.header.protocol != RouteProtocol::Kernel,
+                repeats_default: is_dhcp_host_route
+                    && gateway.is_some()
+                    && default_hops.contains(&(index, gateway)),
+                has_carrier: link.header.flags.contains(LinkFlags::LowerUp),
             });
         }
     }
     Ok(routes)
+}
+
+/// Returns the ifindex and the gateway of each next hop of a route.
+fn next_hops(route: &RouteMessage) -> Vec<(u32, Option<&RouteAttribute>)> {
+    let mut hops = Vec::new();
+    if let Some(index) = interface(route) {
+        hops.push((index, gateway(&route.attributes)));
+    }
+    for attribute in &route.attributes {
+        if let RouteAttribute::MultiPath(paths) = attribute {
+            for path in paths {
+                hops.push((path.interface_index, gateway(&path.attributes)));
+            }
+        }
+    }
+    hops
+}
+
+fn gateway(attributes: &[RouteAttribute]) -> Option<&RouteAttribute> {
+    let mut all = attributes.iter();
+    all.find(|one| matches!(one, RouteAttribute::Gateway(_) | RouteAttribute::Via(_)))
 }
 
 /// Returns an interface with its name, unless it is gone or is one of Weft's.
