@@ -1,7 +1,7 @@
 //! `weft attach` and `weft detach`. The CLI opens the network namespace itself, because the path
 //! may not be visible to the router.
 //!
-//! The CLI also writes and removes `/etc/netns/NAME/resolv.conf`, because the router may be unable
+//! The CLI also writes and removes the files in `/etc/netns/NAME`, because the router may be unable
 //! to write to `/etc`. Both commands remove the files that deleted namespaces have left behind.
 
 use weft_api::{
@@ -15,7 +15,7 @@ use super::{
     error::CliError,
 };
 use crate::exit_code::ExitCode;
-use weft_router::containers::io::resolver::{self, ResolvConf};
+use weft_router::containers::io::resolver::{self, ResolverFiles};
 
 pub(super) fn attach(context: &mut Context<'_>, arguments: Attach) -> Result<ExitCode, CliError> {
     let netns = arguments.netns;
@@ -52,7 +52,7 @@ pub(super) fn attach(context: &mut Context<'_>, arguments: Attach) -> Result<Exi
             .map(|label| (label.key, label.value))
             .collect(),
     });
-    let resolver = ResolvConf::of(opened.path());
+    let resolver = ResolverFiles::of(opened.path());
     let descriptors = opened.into_descriptors()?;
     let response = context
         .client
@@ -175,10 +175,10 @@ pub(super) fn detach(context: &mut Context<'_>, arguments: Detach) -> Result<Exi
     };
     let response = context.call(&request)?;
 
-    // Another attachment of the same namespace still needs the `resolv.conf`.
+    // Another attachment of the same namespace still needs the files.
     let netns = path.display().to_string();
     let is_attached = |status: &Status| status.attachments.iter().any(|one| one.netns == netns);
-    if let Some(resolver) = ResolvConf::of(&path).filter(ResolvConf::exists)
+    if let Some(resolver) = ResolverFiles::of(&path).filter(ResolverFiles::exists)
         && !status(context).is_some_and(|status| is_attached(&status))
     {
         resolver.remove();

@@ -116,6 +116,27 @@ fn the_resolver_file_follows_the_search_domains_of_the_host_until_it_is_edited()
 }
 
 #[test]
+fn a_namespace_resolves_names_whatever_the_nsswitch_of_the_host_says() -> Result<()> {
+    with_router(|host| {
+        run(
+            host,
+            "echo 'hosts: files [NOTFOUND=return] dns' >/etc/nsswitch.conf",
+        )?;
+        run(
+            host,
+            "mkdir -p /etc/netns/db; cp /etc/nsswitch.conf /etc/netns/db",
+        )?;
+        run(host, "weft attach web; weft attach db")?;
+        wait_for(host, "ip netns exec web getent ahostsv4 db")?;
+        run(
+            host,
+            "weft detach web; weft detach db; test ! -e /etc/netns/web",
+        )?;
+        run(host, "grep NOTFOUND /etc/netns/db/nsswitch.conf").map(drop)
+    })
+}
+
+#[test]
 fn a_reset_keeps_the_resolver_files_of_another_router() -> Result<()> {
     with_router(|host| {
         let second = "WEFT_SOCKET=/run/second.sock WEFT_STATE_DIR=/run/second nsenter \

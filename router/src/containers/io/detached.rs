@@ -6,7 +6,7 @@ use std::path::Path;
 
 use weft_api::Attachment;
 
-use super::resolver::ResolvConf;
+use super::resolver::ResolverFiles;
 
 /// The number of detach events kept for `weft events`, which polls four times a second.
 const REMEMBERED: usize = 128;
@@ -20,7 +20,7 @@ impl Detached {
     /// removes its `resolv.conf` so that a new namespace with the same name does not inherit the
     /// file. If the router cannot write to `/etc`, `weft detach` removes the file instead.
     pub(crate) fn add(&mut self, attachment: Attachment, was_last: bool) {
-        if was_last && let Some(resolver) = ResolvConf::of(Path::new(&attachment.netns)) {
+        if was_last && let Some(resolver) = ResolverFiles::of(Path::new(&attachment.netns)) {
             resolver.remove();
         }
         let number = self.0.back().map_or(1, |(last, _)| last + 1);

@@ -1,7 +1,8 @@
-//! Manages `/etc/netns/NAME/resolv.conf`, which `ip netns exec NAME` mounts over
-//! `/etc/resolv.conf`. It lets processes in a named network namespace resolve other containers.
+//! Manages `resolv.conf` and `nsswitch.conf` in `/etc/netns/NAME`, which `ip netns exec NAME`
+//! mounts over those in `/etc`. They let processes in a named network namespace resolve other
+//! containers.
 //!
-//! `ip netns delete` leaves the file behind, and the router may be unable to write to `/etc`. So
+//! `ip netns delete` leaves the files behind, and the router may be unable to write to `/etc`. So
 //! each `weft attach` and `weft detach` removes the files of namespaces that are gone.
 
 use std::fs::{self, File, OpenOptions};
@@ -18,10 +19,14 @@ use crate::reconcile::io::host::boot_id;
 
 const RUN_NETNS: &str = "/run/netns";
 const ETC_NETNS: &str = "/etc/netns";
-const FILE: &str = "resolv.conf";
+const RESOLV_CONF: &str = "resolv.conf";
+const NSSWITCH_CONF: &str = "nsswitch.conf";
 
-/// The `resolv.conf` of one namespace.
-pub struct ResolvConf(PathBuf);
+/// The directory with the resolver's files for one namespace.
+pub struct ResolverFiles(PathBuf);
+
+/// One of these files.
+struct ManagedFile(PathBuf);
 
 /// Prepends the header, which has a checksum of `body`. A file without the matching header was
 /// written or edited by the user, and is never modified.
@@ -30,7 +35,7 @@ fn with_header(body: &str) -> String {
     format!("# Made by 'weft attach', removed by 'weft detach' unless edited ({checksum}).\n{body}")
 }
 
-/// Identifies the `/run/netns` directory that a `resolv.conf` was written for. Stored in the file's
+/// Identifies the `/run/netns` directory that a file was written for. Stored in the file's
 /// last line, so that processes that share `/etc` but not `/run` do not remove each other's files
 /// as orphans.
 struct Origin {
@@ -63,27 +68,80 @@ impl Origin {
     }
 }
 
-impl ResolvConf {
-    /// Returns the `resolv.conf` of a namespace, whether or not the file exists; `None` if the
-    /// namespace is not in `/run/netns`.
+impl ResolverFiles {
+    /// Returns the files of a namespace, whether or not they exist; `None` if the namespace is not
+    /// in `/run/netns`.
     pub fn of(netns: &Path) -> Option<Self> {
         let name = netns
             .file_name()
             .filter(|_| netns.parent() == Some(Path::new(RUN_NETNS)))?;
-        Some(Self(Path::new(ETC_NETNS).join(name).join(FILE)))
+        Some(Self(Path::new(ETC_NETNS).join(name)))
     }
 
-    /// Whether the file exists.
+    /// Whether the directory exists.
     pub fn exists(&self) -> bool {
         self.0.exists()
     }
 
-    /// Creates or updates the file, unless the user has one.
+    /// Creates or updates each file, unless the user has one.
     ///
     /// # Errors
-    /// Fails if the file cannot be written. The message includes its path.
+    /// Fails if a file cannot be written. The message includes its path.
     pub fn write(&self) -> io::Result<()> {
-        match self.try_write() {
+        let [resolv_conf, nsswitch_conf] = self.files();
+        resolv_conf.write(&weft_dns::container_resolv_conf())?;
+        match fs::read(Path::new("/etc").join(NSSWITCH_CONF)) {
+            Ok(own) => nsswitch_conf.write(&with_dns(&String::from_utf8_lossy(&own))),
+            // There is nothing to mount over, and the C library asks DNS by default.
+            Err(_) => Ok(()),
+        }
+    }
+
+    /// Removes the files that Weft wrote, along with any parent directories that become empty.
+    pub fn remove(&self) {
+        self.files().iter().for_each(ManagedFile::remove);
+    }
+
+    fn files(&self) -> [ManagedFile; 2] {
+        [RESOLV_CONF, NSSWITCH_CONF].map(|name| ManagedFile(self.0.join(name)))
+    }
+
+    /// Returns the origin of a file that Weft wrote.
+    fn origin(&self) -> Option<Origin> {
+        self.files().iter().find_map(ManagedFile::origin)
+    }
+}
+
+/// Rewrites an `nsswitch.conf` so that DNS precedes every module that could end the lookup of a
+/// container. `resolve` is left out: it asks the host's systemd-resolved, whatever `resolv.conf`
+/// says. `myhostname` stays in front, so that the host's own name needs no server.
+fn with_dns(nsswitch: &str) -> String {
+    let mut lines = Vec::new();
+    let mut modules = vec!["files", "dns"];
+    for line in nsswitch.lines().filter_map(|line| line.split('#').next()) {
+        let Some((database, sources)) = line.split_once(':') else {
+            continue;
+        };
+        if database.trim() != "hosts" {
+            lines.push(line);
+            continue;
+        }
+        // Every second part is an action, such as `[NOTFOUND=return]`.
+        let parts = sources.split(['[', ']']).step_by(2);
+        for module in parts.flat_map(str::split_whitespace) {
+            match module {
+                "files" | "dns" | "resolve" => {}
+                "myhostname" => modules.insert(1, module),
+                _ => modules.push(module),
+            }
+        }
+    }
+    format!("{}\nhosts: {}\n", lines.join("\n"), modules.join(" "))
+}
+
+impl ManagedFile {
+    fn write(&self, content: &str) -> io::Result<()> {
+        match self.try_write(content) {
             Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(io::Error::new(
                 error.kind(),
                 format!("cannot write {}: {error}", self.0.display()),
@@ -93,11 +151,11 @@ impl ResolvConf {
     }
 
     /// Fails with `AlreadyExists` if the file is the user's.
-    fn try_write(&self) -> io::Result<()> {
+    fn try_write(&self, content: &str) -> io::Result<()> {
         if let Some(directory) = self.0.parent() {
             fs::create_dir_all(directory)?;
         }
-        let body = weft_dns::container_resolv_conf() + &Origin::here().line();
+        let body = content.to_owned() + &Origin::here().line();
         let text = with_header(&body);
         let is_ours = self.origin().is_some();
         // Update the file in place, because running processes have it mounted.
@@ -118,8 +176,7 @@ impl ResolvConf {
         Origin::parse(body.lines().last()?)
     }
 
-    /// Removes the file if Weft wrote it, along with any parent directories that become empty.
-    pub fn remove(&self) {
+    fn remove(&self) {
         if self.origin().is_some() {
             // The removal fails at a directory with other files in it, which should stay.
             let _ = self.try_remove();
@@ -136,12 +193,12 @@ impl ResolvConf {
     }
 }
 
-/// Removes the `resolv.conf` files that `weft reset` has made useless. Those of namespaces that
-/// another router on this machine serves stay.
+/// Removes the files that `weft reset` has made useless. Those of namespaces that another router
+/// on this machine serves stay.
 pub fn remove_unused() {
     remove_orphans();
     for entry in fs::read_dir(ETC_NETNS).into_iter().flatten().flatten() {
-        let resolver = ResolvConf(entry.path().join(FILE));
+        let resolver = ResolverFiles(entry.path());
         if resolver.origin().is_some()
             && has_dns_route(&Path::new(RUN_NETNS).join(entry.file_name())) == Some(false)
         {
@@ -169,15 +226,14 @@ fn has_dns_route(netns: &Path) -> Option<bool> {
     Some(destinations.any(|destination| destination == server))
 }
 
-/// Removes the `resolv.conf` files of namespaces that were deleted without a `weft detach`, or lost
-/// in a reboot.
+/// Removes the files of namespaces that were deleted without a `weft detach`, or lost in a reboot.
 pub fn remove_orphans() {
     remove_orphans_in(Path::new(ETC_NETNS), Path::new(RUN_NETNS), &Origin::here());
 }
 
 fn remove_orphans_in(settings: &Path, namespaces: &Path, here: &Origin) {
     for entry in fs::read_dir(settings).into_iter().flatten().flatten() {
-        let resolver = ResolvConf(entry.path().join(FILE));
+        let resolver = ResolverFiles(entry.path());
         let is_gone = matches!(namespaces.join(entry.file_name()).try_exists(), Ok(false));
         // A file of this boot from another `/run` may belong to a namespace that is not visible
         // here.
@@ -211,7 +267,7 @@ mod tests {
             let directory = settings.path().join(name);
             fs::create_dir(&directory).unwrap();
             fs::write(
-                directory.join(FILE),
+                directory.join(RESOLV_CONF),
                 with_header(&format!("# Origin: {origin}\n")),
             )
             .unwrap();
@@ -231,31 +287,47 @@ mod tests {
     fn only_our_own_text_is_removed() {
         let directory = weft_testbed::Directory::new();
         fs::write(directory.path().join("other"), "").unwrap();
-        let resolver = ResolvConf(directory.path().join("c1").join(FILE));
+        let resolver = ResolverFiles(directory.path().join("c1"));
+        let file = resolver.0.join(RESOLV_CONF);
         resolver.write().unwrap();
         assert!(
-            fs::read_to_string(&resolver.0)
+            fs::read_to_string(&file)
                 .unwrap()
                 .contains("nameserver 169.254.32.53\nsearch weft.internal")
         );
         resolver.remove();
         assert!(!directory.path().join("c1").exists());
         fs::create_dir(directory.path().join("c1")).unwrap();
-        fs::write(&resolver.0, "nameserver 192.0.2.1\n").unwrap();
+        fs::write(&file, "nameserver 192.0.2.1\n").unwrap();
         resolver.write().unwrap();
         resolver.remove();
-        assert_eq!(
-            fs::read_to_string(&resolver.0).unwrap(),
-            "nameserver 192.0.2.1\n"
-        );
+        assert_eq!(fs::read_to_string(&file).unwrap(), "nameserver 192.0.2.1\n");
+    }
+
+    #[test]
+    fn no_module_ends_a_lookup_before_dns() {
+        for (line, wanted) in [
+            ("", "files dns"),
+            ("hosts: files resolve [!UNAVAIL=return] dns", "files dns"),
+            (" hosts :resolve myhostname # nis", "files myhostname dns"),
+            (
+                "hosts: mdns4[ NOTFOUND=return ]ldap",
+                "files dns mdns4 ldap",
+            ),
+        ] {
+            assert_eq!(
+                with_dns(&format!("# hosts: nis\n{line}\npasswd: files sss")),
+                format!("passwd: files sss\nhosts: {wanted}\n")
+            );
+        }
     }
 
     #[test]
     fn only_a_namespace_with_a_name_has_a_file() {
         assert_eq!(
-            ResolvConf::of(Path::new("/run/netns/c1")).unwrap().0,
-            Path::new("/etc/netns/c1/resolv.conf")
+            ResolverFiles::of(Path::new("/run/netns/c1")).unwrap().0,
+            Path::new("/etc/netns/c1")
         );
-        assert!(ResolvConf::of(Path::new("/proc/7/ns/net")).is_none());
+        assert!(ResolverFiles::of(Path::new("/proc/7/ns/net")).is_none());
     }
 }
