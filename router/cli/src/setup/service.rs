@@ -340,6 +340,18 @@ impl Service {
             .context("the Docker plugin does not start")
     }
 
+    /// Starts the Docker plugin so that Docker can remove its networks. When a package is purged,
+    /// the unit is gone, and only a copy of the binary is left beside this one (`packages/prerm`).
+    pub(super) fn start_plugin_for_removal(&self, installed: &mut Installed) -> Result<()> {
+        let mut service = self.clone();
+        if !self.bin.join(PLUGIN).exists() {
+            service.bin = weft_api::sibling_program(PLUGIN)?;
+            service.bin.pop();
+            service.uses_systemd = false;
+        }
+        service.start_plugin(installed)
+    }
+
     fn start(
         &self,
         name: &str,

@@ -130,7 +130,7 @@ fn remove_networks(
         }
     }
     if !networks.is_empty() {
-        service.start_plugin(installed)?;
+        service.start_plugin_for_removal(installed)?;
     }
     for network in &networks {
         docker.remove(network)?;
