@@ -83,8 +83,9 @@ pub use firewall::conntrack_limits::ConntrackLimits;
 pub use firewall::diagnosis::NeededTraffic;
 pub use firewall::host_rules::{HostRules, LocalPorts, Masquerade, PortLimits, SpoofCheck};
 pub use firewall::io::{ConntrackCleaner, Firewall, ForwardChains, ForwardReport, OtherFirewalls};
+pub use firewall::leaks::LeakFilter;
 pub use firewall::tables::{
-    OwnTable, Stage, permits_tables, policy_table, routing_tables, tables, vip_tables,
+    OwnTable, Stage, leak_table, permits_tables, policy_table, routing_tables, tables, vip_tables,
 };
 pub use host::Needs;
 pub use host::UnderlayAddress;

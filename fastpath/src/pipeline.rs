@@ -142,6 +142,8 @@ base_chains! {
     // It leaves the IP stack. Ordinary SNAT has priority 100.
     GATEWAY_PERMITS_OUT = Inet "permit", Postrouting filter -290,
         "Permits, by address on Docker's gateway bridge";
+    LEAKS = Inet "leaks", Postrouting filter -10,
+        "With a secret, drops packets for containers that a foreign route sends elsewhere";
     INVALID = Inet "invalid", Postrouting filter 0,
         "Drops invalid packets, which NAT cannot translate";
     ROUTE_SNAT = Inet "subnets", Postrouting nat 98,

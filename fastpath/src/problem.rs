@@ -47,6 +47,8 @@ pub enum Component {
     SubnetGuard,
     /// The routes that keep packets for the container ranges off the default route.
     RangeGuard,
+    /// The nftables rules that keep those packets off foreign routes.
+    LeakFilter,
     /// The routing rules and routes of other programs that compete with ours.
     OtherRoutingRules,
     /// The removal of nftables tables that another version of Weft has left.
@@ -79,6 +81,7 @@ impl Component {
             Self::Native => "native",
             Self::Policies => "policies",
             Self::SourceFilter
+            | Self::LeakFilter
             | Self::PortRules
             | Self::ConntrackLimits
             | Self::Translation

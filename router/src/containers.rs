@@ -47,7 +47,7 @@ use weft_api::{ApiError, ContainerLabels, Installation, Response};
 use weft_fastpath::nat::{Nat, NatTarget};
 use weft_fastpath::vip::DesiredVips;
 use weft_fastpath::{
-    ContainerLink, Desired, HostRules, LocalPorts, MacAddr, Masquerade, PortId,
+    ContainerLink, Desired, HostRules, LeakFilter, LocalPorts, MacAddr, Masquerade, PortId,
     SecondaryInterfaces, Sleeve, SpoofCheck, SubnetRoutes,
 };
 use weft_ipam::arbiter::Lease;
@@ -433,6 +433,7 @@ impl Containers {
         others: &SecondaryInterfaces,
         vips: DesiredVips,
         subnets: SubnetRoutes,
+        leaks: LeakFilter,
     ) -> HostRules {
         let settings = &self.settings;
         let spoof_checks = self
@@ -473,6 +474,7 @@ impl Containers {
             is_hidden: self.is_hidden(),
             has_kube_proxy: matches!(settings.host.installation, Installation::DaemonSet { .. }),
             subnets,
+            leaks,
             vips,
             local_ports: Some(local_ports),
             spoof_checks: spoof_checks.collect(),

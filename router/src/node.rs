@@ -123,6 +123,8 @@ impl Node {
             seed: config.seed,
         };
         let mut peers = Peers::new(Arc::clone(&settings), peers, now);
+        let used = std::mem::take(&mut state.used_prefixes);
+        peers.network.used.inherit(used);
 
         let local = LocalHost::new(
             settings,
@@ -772,6 +774,10 @@ impl Node {
         let allocator = self.peers.addresses.allocator.as_mut();
         let ipam = allocator.map(Allocator::take_changes).unwrap_or_default();
         containers.update_leases(ipam.must_save, &mut self.peers, now);
+        if std::mem::take(&mut self.peers.network.used.has_changed) {
+            self.updates.compare_host();
+            self.durability.note(now);
+        }
 
         let changes = containers.take_changes();
         for ended in &changes.ended {
@@ -839,7 +845,7 @@ impl Node {
 
     /// Returns the desired links and firewall of this host.
     fn desired_host(&self) -> DesiredHost {
-        self.local.desired()
+        self.local.desired(&self.peers.network)
     }
 
     /// Answers a call. A success waits until the state is on disk; an error is sent immediately.

@@ -170,6 +170,12 @@ impl RuleBuilder {
         self.load(key).push(Expression::NotIn(set.to_owned()))
     }
 
+    /// `<field> & <mask> != @<set>`
+    pub fn bits_not_in_set(self, field: Field, mask: impl Value, set: &str) -> Self {
+        self.load_masked(field, Some(mask.into_bytes()))
+            .push(Expression::NotIn(set.to_owned()))
+    }
+
     /// Loads as much of a field as `prefix` covers. Metadata can only be loaded whole, but a
     /// comparison reads no more bytes than its operand has.
     fn load_prefix(self, field: Field, prefix: &[u8]) -> Self {

@@ -230,6 +230,8 @@ fn meta(data: &[u8]) -> Option<Expression> {
         Meta::InterfaceOut,
         Meta::GroupIn,
         Meta::GroupOut,
+        Meta::IndexIn,
+        Meta::KindOut,
         Meta::Family,
         Meta::Protocol,
         Meta::EtherType,

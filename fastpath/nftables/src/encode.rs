@@ -617,6 +617,8 @@ pub(crate) fn meta_key(meta: Meta) -> u32 {
         Meta::InterfaceOut => NFT_META_OIFNAME,
         Meta::GroupIn => NFT_META_IIFGROUP,
         Meta::GroupOut => NFT_META_OIFGROUP,
+        Meta::IndexIn => NFT_META_IIF,
+        Meta::KindOut => NFT_META_OIFKIND,
         Meta::Family => NFT_META_NFPROTO,
         Meta::Protocol => NFT_META_L4PROTO,
         Meta::EtherType => NFT_META_PROTOCOL,

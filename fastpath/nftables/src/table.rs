@@ -355,6 +355,10 @@ pub enum Meta {
     GroupIn,
     /// The link group of the output interface (`oifgroup`).
     GroupOut,
+    /// The ifindex of the input interface, or 0 (`iif`).
+    IndexIn,
+    /// The driver of the output interface (`oifkind`).
+    KindOut,
     /// IPv4 or IPv6 (`nfproto`).
     Family,
     /// The EtherType behind any VLAN tag (`protocol`).

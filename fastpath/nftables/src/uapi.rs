@@ -196,6 +196,7 @@ pub(crate) const NFT_META_LEN: u32 = 0;
 pub(crate) const NFT_META_PKTTYPE: u32 = 19;
 pub(crate) const NFT_META_PROTOCOL: u32 = 1;
 pub(crate) const NFT_META_MARK: u32 = 3;
+pub(crate) const NFT_META_IIF: u32 = 4;
 pub(crate) const NFT_META_IIFNAME: u32 = 6;
 pub(crate) const NFT_META_OIFNAME: u32 = 7;
 pub(crate) const NFT_META_IIFTYPE: u32 = 8;
@@ -203,6 +204,7 @@ pub(crate) const NFT_META_NFPROTO: u32 = 15;
 pub(crate) const NFT_META_L4PROTO: u32 = 16;
 pub(crate) const NFT_META_IIFGROUP: u32 = 21;
 pub(crate) const NFT_META_OIFGROUP: u32 = 22;
+pub(crate) const NFT_META_OIFKIND: u32 = 27;
 pub(crate) const NFT_PAYLOAD_CSUM_INET: u32 = 1;
 /// The offsets of the TTL and of the checksum in the IPv4 header.
 pub(crate) const IPV4_TTL: u32 = 8;

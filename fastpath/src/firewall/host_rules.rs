@@ -17,6 +17,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use weft_nftables::{Family, ForeignChain, Hook, Table, TableChange, TableId};
 
 use crate::MacAddr;
+use crate::firewall::leaks::LeakFilter;
 use crate::names::{BridgeName, table_name};
 use crate::nat::Nat;
 use crate::policy::secondary::{self, GatewayBridge};
@@ -59,6 +60,8 @@ pub struct HostRules {
     pub vips: DesiredVips,
     /// The routes to the subnets that hosts announce.
     pub subnets: SubnetRoutes,
+    /// The destinations that only the overlay may carry.
+    pub leaks: LeakFilter,
     /// Whether the host refuses new connections from the bridge, because it is not exposed.
     pub is_hidden: bool,
     /// Whether the host is a Kubernetes node, whose services may lead from one NIC to another.

@@ -202,7 +202,10 @@ impl Firewall {
         for (component, connection) in &mut self.connections {
             let filters = matches!(
                 component,
-                Component::SourceFilter | Component::Policies | Component::PortRules
+                Component::SourceFilter
+                    | Component::LeakFilter
+                    | Component::Policies
+                    | Component::PortRules
             );
             let is_wanted = if *component == Component::SubnetRules {
                 enforcement.is_protected() || self.routing.has_subnets

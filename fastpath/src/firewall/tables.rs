@@ -13,6 +13,7 @@ use weft_nftables::{Family, Table, TableChange, TableId};
 use super::conntrack_limits::{self, ConntrackLimits};
 use super::host_rules::{self, HostRules};
 use super::invalid;
+use super::leaks::{self, LeakFilter};
 use crate::names::BridgeName;
 use crate::nat;
 use crate::policy::{self, Enforcement, Grant, gateway, permits, secondary};
@@ -69,6 +70,7 @@ pub fn tables<'a>(
             filter::table_id(bridge),
             move |found| filter::plan_table(filter, found),
         ),
+        leak_table(bridge, &rules.leaks),
         policy_table(bridge, enforcement),
         table(
             Component::Policies,
@@ -110,6 +112,13 @@ pub(super) fn ends_with_router(id: &TableId, bridge: &BridgeName) -> bool {
         host_rules::gateway::table_id(bridge),
     ]
     .contains(id)
+}
+
+/// Returns the table of the leak filter.
+pub fn leak_table<'a>(bridge: &BridgeName, filter: &'a LeakFilter) -> OwnTable<'a> {
+    table(Component::LeakFilter, leaks::table_id(bridge), |found| {
+        filter.plan(found)
+    })
 }
 
 /// Returns the table that evaluates packets. No other policy table has the addresses of remote

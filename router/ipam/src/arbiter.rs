@@ -22,6 +22,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
+use ipnet::Ipv4Net;
 use weft_gossip::PeerName;
 
 /// A time in milliseconds since the Unix epoch, by the clock of one host.
@@ -114,6 +115,8 @@ pub struct Arbiter {
     listings: BTreeMap<PeerName, Listing>,
     /// An index of `listings`: the routers that list each address.
     by_address: BTreeSet<(Ipv4Addr, PeerName)>,
+    /// The external leases among them.
+    external: BTreeSet<(Ipv4Addr, PeerName)>,
     /// The addresses that have several leases, or one that has yielded.
     contested: BTreeSet<Ipv4Addr>,
     changed: BTreeSet<Ipv4Addr>,
@@ -147,6 +150,11 @@ impl Arbiter {
                 self.by_address.insert((address, peer));
             } else {
                 self.by_address.remove(&(address, peer));
+            }
+            if let Some(Lessee::External(_)) = leases.get(&address).map(|lease| &lease.lessee) {
+                self.external.insert((address, peer));
+            } else {
+                self.external.remove(&(address, peer));
             }
         }
         if leases.is_empty() {
@@ -246,6 +254,19 @@ impl Arbiter {
             .get(&peer)
             .into_iter()
             .flat_map(|listing| listing.leases.keys().copied())
+    }
+
+    /// Covers the addresses of containers and bridges in `block`: with the block itself, or one by
+    /// one if it has an external lease.
+    pub fn attached_in(&self, block: Ipv4Net) -> BTreeSet<Ipv4Net> {
+        let first = (block.network(), PeerName::from_u64(0));
+        let last = (block.broadcast(), PeerName::from_u64(u64::MAX));
+        let leases = self.by_address.range(first..=last);
+        if self.external.range(first..=last).next().is_none() {
+            return leases.take(1).map(|_| block).collect();
+        }
+        let attached = leases.filter(|lease| !self.external.contains(lease));
+        attached.map(|(address, _)| (*address).into()).collect()
     }
 
     /// Returns the addresses whose leases have changed since the last call.

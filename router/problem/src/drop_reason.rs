@@ -75,6 +75,7 @@ drop_reasons! {
     InboundSpoofed = "inbound-spoofed": "inbound with a container's address",
     NotAnExit = "not-an-exit": "from another host, for a network that this host does not announce",
     NotExposed = "not-exposed": "for this host itself, without `weft expose`",
+    ForeignRoute = "foreign-route": "for the overlay, but routed to another interface",
     InvalidReset = "invalid-reset": "TCP reset for an invalid packet",
     InvalidUntranslated = "invalid-untranslated": "invalid packet that NAT cannot translate",
 

@@ -48,6 +48,9 @@ pub struct State {
     /// The known subnets that lie within a network of this host.
     #[prost(bytes, repeated, tag = "48")]
     pub on_link_subnets: Vec<Vec<u8>>,
+    /// The used parts of the range.
+    #[prost(bytes, repeated, tag = "59")]
+    pub used_prefixes: Vec<Vec<u8>>,
 }
 
 /// A routed subnet, and its last announcer.

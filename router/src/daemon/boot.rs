@@ -2,12 +2,13 @@
 //!
 //! The network is not up yet, so the host's own routes are unknown. The guard routes therefore go
 //! into the main table with a high metric, where every equal or narrower route beats them. The
-//! router removes those of subnets once it has written its own.
+//! router removes those of subnets once it has written its own. The leak filter keeps the
+//! packets for containers off those narrower routes.
 
 use std::collections::BTreeSet;
 
 use ipnet::IpNet;
-use weft_fastpath::Fastpath;
+use weft_fastpath::{Fastpath, LeakFilter, leak_table};
 
 use crate::config::Config;
 use crate::store::State;
@@ -17,7 +18,7 @@ use crate::store::io::{self as store, Condition};
 /// has never run, or has run since the boot.
 ///
 /// # Errors
-/// Fails if the state directory cannot be read, or if the kernel rejects a route.
+/// Fails if the state directory cannot be read, or if the kernel rejects a route or the table.
 pub fn guard(config: &Config) -> anyhow::Result<()> {
     let dir = &config.state_dir;
     let has_bridge = nix::net::if_::if_nametoindex(config.bridge.as_str()).is_ok();
@@ -26,20 +27,34 @@ pub fn guard(config: &Config) -> anyhow::Result<()> {
     }
     // With a damaged state, only the range is known.
     let state = store::load(dir).and_then(|loaded| loaded.state(dir));
-    let prefixes = prefixes(config, &state.unwrap_or_default());
+    let state = state.unwrap_or_default();
+    let prefixes = prefixes(config, &state);
+    let leaks = LeakFilter {
+        ranges: ranges(config, &state),
+        used: state.used_prefixes.into(),
+    };
     super::runtime()?.block_on(async {
-        let fastpath = Fastpath::new(config.bridge.as_str().parse()?)?;
-        Ok(fastpath.prerequisites.guard_until_launch(&prefixes).await?)
+        let mut fastpath = Fastpath::new(config.bridge.as_str().parse()?)?;
+        fastpath.prerequisites.guard_until_launch(&prefixes).await?;
+        if !leaks.used.is_empty() {
+            let table = leak_table(fastpath.bridge(), &leaks);
+            fastpath.firewall.converge(&table)?;
+        }
+        Ok(())
     })
 }
 
 fn prefixes(config: &Config, state: &State) -> BTreeSet<IpNet> {
     let mut prefixes = BTreeSet::from_iter(state.routes.remote());
     prefixes.retain(|subnet| !config.routed_subnets.contains(subnet));
+    prefixes.extend(ranges(config, state));
+    prefixes
+}
+
+fn ranges(config: &Config, state: &State) -> Vec<IpNet> {
     match &state.ipam {
         // The router may yet refuse the new range.
-        Some(saved) if Some(saved.range) != config.range => _ = prefixes.insert(saved.range.into()),
-        _ => prefixes.extend(config.ranges()),
+        Some(saved) if Some(saved.range) != config.range => vec![saved.range.into()],
+        _ => config.ranges().collect(),
     }
-    prefixes
 }

@@ -501,7 +501,7 @@ impl LocalHost {
     }
 
     /// Returns the desired links and firewall of this host.
-    pub(super) fn desired(&self) -> DesiredHost {
+    pub(super) fn desired(&self, network: &Network) -> DesiredHost {
         let Self {
             containers,
             policies,
@@ -512,6 +512,7 @@ impl LocalHost {
             &self.others,
             vips.plan().kernel.clone(),
             self.routes.plan().clone(),
+            network.leak_filter(),
         );
         let enforcement = policies.enforcement();
         if enforcement.is_empty() {

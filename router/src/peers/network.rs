@@ -20,6 +20,7 @@ pub(crate) mod naming;
 pub(crate) mod refusals;
 mod secrets;
 pub(crate) mod status;
+mod used;
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -28,7 +29,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use weft_api::Host;
-use weft_fastpath::{MacAddr, Remote, Uplink};
+use weft_fastpath::{LeakFilter, MacAddr, Remote, Uplink};
 use weft_gossip::{
     ClusterId, Connected, ConnectionError, EntryChange, Input, Mesh, PeerName, Record,
     RecordEntries,
@@ -46,6 +47,7 @@ pub(crate) use forwarding::Forwarding;
 use joining::Joining;
 use locator::Locator;
 pub(crate) use secrets::without_secret;
+use used::UsedPrefixes;
 
 /// What has changed since [`Network::advance`] was last called.
 #[derive(Debug, Default)]
@@ -94,6 +96,7 @@ pub(crate) struct Network {
     /// The kinds of entry that this version cannot decode in each peer's record. A cell is filled
     /// when problems are listed, and reset when the record changes.
     pub(crate) unreadable_kinds: BTreeMap<PeerName, OnceCell<BTreeSet<u16>>>,
+    pub(crate) used: UsedPrefixes,
     locator: Locator,
     cluster_changes: ClusterChanges,
     /// The peers that may have changed since [`Network::distribute`] was last called.
@@ -116,6 +119,7 @@ impl Network {
             settings,
             mesh,
             forwarding,
+            used: UsedPrefixes::default(),
             unreadable_kinds: BTreeMap::new(),
             cluster_changes: ClusterChanges::default(),
             changed: BTreeSet::new(),
@@ -475,9 +479,24 @@ impl Network {
         &mut self.locator.arbiter
     }
 
-    /// Returns the addresses whose leases have changed since the last call.
+    /// Returns the addresses whose leases have changed since the last call, and updates `used`.
     pub(crate) fn take_changed_leases(&mut self) -> BTreeSet<Ipv4Addr> {
-        self.locator.arbiter.take_changed()
+        let changed = self.locator.arbiter.take_changed();
+        let is_catching_up = self.is_catching_up();
+        self.used
+            .update(&changed, &self.locator.arbiter, is_catching_up);
+        changed
+    }
+
+    /// Returns the desired leak filter. A cluster without a secret has none.
+    pub(crate) fn leak_filter(&self) -> LeakFilter {
+        if self.mesh.psk().is_open() {
+            return LeakFilter::default();
+        }
+        LeakFilter {
+            ranges: self.settings.with_ipv6(self.settings.range.as_slice()),
+            used: Arc::clone(&self.used.all),
+        }
     }
 
     /// Handles the MAC addresses that the bridge has learned on local ports (true) or has

@@ -147,6 +147,8 @@ pub struct Changed {
     pub subnets: bool,
     /// Whether routes that affect containers may have changed.
     pub routes: bool,
+    /// Whether the leak filter has changed, and with it the severity of a foreign route.
+    pub leaks: bool,
     /// Whether sysctls, or the occupancy of kernel tables, may have changed.
     pub settings: bool,
     /// Whether the MTU inside a container may have changed.
@@ -236,6 +238,7 @@ impl DesiredKernel {
         changed.vips |= before.rules.subnets.announcers != after.rules.subnets.announcers;
         changed.vips |= before.rules.subnets.routes != after.rules.subnets.routes;
         changed.subnets |= before.rules.subnets != after.rules.subnets;
+        changed.leaks |= before.rules.leaks != after.rules.leaks;
         changed.links |= before.needs_other_bridge(after);
         changed.settings |= Needs::of(&before.host, &before.links, &before.rules) != self.needs();
 

@@ -39,6 +39,7 @@ impl Schema for State {
             served_subnets: self.routes.served.to_wire(),
             on_link_subnets: self.routes.on_link.to_wire(),
             api_servers: self.routes.api_servers.to_wire(),
+            used_prefixes: self.used_prefixes.to_wire(),
         }
     }
 
@@ -64,6 +65,7 @@ impl Schema for State {
             policies: Schema::from_wire(wire.policies)?,
             membership: weft_gossip::schema::decode(&wire.membership, LIMIT)?,
             vips: Vips { services, egress },
+            used_prefixes: Schema::from_wire(wire.used_prefixes)?,
             routes: SavedRoutes {
                 known: wire
                     .known_subnets

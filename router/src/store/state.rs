@@ -3,6 +3,9 @@
 //! It is small (about 100 kB for a thousand attachments) and read only at startup. `schema.rs`
 //! converts it to a message, and `io.rs` writes the bytes.
 
+use std::collections::BTreeSet;
+
+use ipnet::Ipv4Net;
 use weft_api::Vips;
 use weft_gossip::schema::{self, Unreadable};
 use weft_gossip::{EntryBatch, SavedMembership};
@@ -38,6 +41,8 @@ pub struct State {
     pub vips: Vips,
     /// The routed subnets that the router knows.
     pub routes: SavedRoutes,
+    /// The used parts of the range, for the leak filter at boot; empty without a secret.
+    pub used_prefixes: BTreeSet<Ipv4Net>,
 }
 
 impl State {

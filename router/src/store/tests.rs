@@ -82,6 +82,7 @@ fn filled() -> State {
         policies: Some(policies),
         vips: vips(),
         routes: crate::routes::SavedRoutes::default(),
+        used_prefixes: [].into(),
     }
 }
 

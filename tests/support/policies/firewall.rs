@@ -153,6 +153,8 @@ fn meta(field: Meta, packet: &Packet) -> Vec<u8> {
         | Meta::Length
         | Meta::PacketType
         | Meta::EtherType
+        | Meta::IndexIn
+        | Meta::KindOut
         | Meta::LinkType => {
             panic!("policies do not use {field:?}")
         }

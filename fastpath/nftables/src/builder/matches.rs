@@ -3,8 +3,8 @@
 use super::RuleBuilder;
 use crate::field::{
     CT_DIRECTION, CT_LABEL, CT_MARK, CT_STATE, CT_STATUS, ETHER_TYPE, FIB_DADDR_TYPE,
-    FIB_SADDR_TYPE, ICMP_TYPE, IIFGROUP, IIFNAME, IIFTYPE, META_L4PROTO, META_MARK, META_NFPROTO,
-    META_PKTTYPE, META_PROTOCOL, OIFGROUP, OIFNAME, TH_DPORT, TH_SPORT,
+    FIB_SADDR_TYPE, ICMP_TYPE, IIF, IIFGROUP, IIFNAME, IIFTYPE, META_L4PROTO, META_MARK,
+    META_NFPROTO, META_PKTTYPE, META_PROTOCOL, OIFGROUP, OIFKIND, OIFNAME, TH_DPORT, TH_SPORT,
 };
 use crate::ip_version::IpVersion;
 use crate::protocol::{ICMP, ICMPV6, IGMP};
@@ -72,6 +72,14 @@ impl RuleBuilder {
     /// `oifgroup != <group>`
     pub fn oifgroup_not(self, group: u32) -> Self {
         self.ne(OIFGROUP, group)
+    }
+
+    /// `iif 0 meta oifkind bridge fib saddr type != local`: in `postrouting`, a frame that
+    /// `br_netfilter` shows. A routed packet has an input interface, or a local source.
+    pub fn bridged(self) -> Self {
+        self.eq(IIF, 0_u32)
+            .eq(OIFKIND, "bridge")
+            .ne(FIB_SADDR_TYPE, RTN_LOCAL)
     }
 
     /// `meta iiftype ether`. Outside the bridge family, it must precede an Ethernet field.

@@ -364,7 +364,8 @@ async fn maintain_prerequisites(
         problems.set(Component::RangeGuard, result.err());
     }
     // For the same reason, a route problem is checked again after a link change.
-    if changed.routes || (changed.links && problems.of(Component::Routes).is_some()) {
+    let may_be_outdated = changed.links || changed.leaks;
+    if changed.routes || (may_be_outdated && problems.of(Component::Routes).is_some()) {
         let found = prerequisites.keep_routes(&needs).await;
         problems.set(Component::Routes, or_error(found));
     }

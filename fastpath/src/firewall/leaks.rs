@@ -1,0 +1,93 @@
+//! The leak filter: drops the packets for the overlay that a foreign route sends elsewhere.
+//!
+//! Any machine on the LAN can supply such a route, by DHCP or a router advertisement
+//! (CVE-2024-3661). A route into an unused part of the IPv4 range keeps working.
+//!
+//! ```text
+//! table inet weftleaks-<bridge> {
+//!   chain postrouting {
+//!     ip daddr <range> oifgroup != <ours> goto leaving           # and the same for IPv6
+//!   }
+//!   chain leaving {
+//!     oifname lo accept
+//!     iif 0 meta oifkind bridge fib saddr type != local accept   # bridged, with `br_netfilter`
+//!     ip daddr & 255.255.255.0 != @blocks ip daddr != @addresses accept
+//!     counter drop
+//!   }
+//! }
+//! ```
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use ipnet::{IpNet, Ipv4Net};
+use weft_nftables::field::IP_DADDR;
+use weft_nftables::{
+    Chain, Element, Family, IpVersion, Key, Rule, Set, Table, TableChange, TableId,
+};
+use weft_problem::DropReason;
+
+use crate::names::{BridgeName, GROUP, table_name};
+use crate::pipeline;
+
+const WHAT: &str = "leak filter";
+
+/// The destinations that only the overlay may carry. The default has none.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct LeakFilter {
+    /// The ranges of the containers. That of IPv6 is filtered whole.
+    pub ranges: Vec<IpNet>,
+    /// The used parts of the IPv4 range, each a /24 or a /32.
+    pub used: Arc<BTreeSet<Ipv4Net>>,
+}
+
+impl LeakFilter {
+    /// Whether the filter covers any address of this part of a range.
+    pub(crate) fn covers_any(&self, part: IpNet) -> bool {
+        let IpNet::V4(part) = part else {
+            return !self.ranges.is_empty();
+        };
+        let overlaps = |used: &Ipv4Net| used.contains(&part) || part.contains(used);
+        self.used.iter().any(overlaps)
+    }
+
+    pub(super) fn plan(&self, found: Option<&Table>) -> Vec<TableChange> {
+        if self.ranges.is_empty() {
+            return Table::plan_removal(found, WHAT);
+        }
+        let mut table = Table::default();
+        let rules = self.ranges.iter().map(|range| {
+            let rule = Rule::new("to the range").inet_daddr(*range);
+            rule.oifgroup_not(GROUP).goto("leaving")
+        });
+        table.add_chain("postrouting", pipeline::LEAKS.with(rules.collect()));
+        table.add_chain("leaving", leaving());
+        for (name, length) in [("blocks", 24), ("addresses", 32)] {
+            let prefixes = self.used.iter().filter(|net| net.prefix_len() == length);
+            let elements = prefixes.map(|net| Element::Address(net.addr().into()));
+            table.add_set(name, Set::new(Key::Ipv4, elements.collect()));
+        }
+        Table::plan(Some(&table), found, WHAT, "for the addresses in use")
+    }
+}
+
+fn leaving() -> Chain {
+    Chain::regular([
+        Rule::new("to this host").oifname("lo").accept(),
+        Rule::new("not routed by this host").bridged().accept(),
+        Rule::new("not in use")
+            .nfproto(IpVersion::V4)
+            .bits_not_in_set(IP_DADDR, [255, 255, 255, 0], "blocks")
+            .not_in_set(IP_DADDR, "addresses")
+            .accept(),
+        Rule::new(DropReason::ForeignRoute).counter().drop(),
+    ])
+}
+
+pub(super) fn table_id(bridge: &BridgeName) -> TableId {
+    TableId {
+        family: Family::Inet,
+        name: table_name("leaks", bridge),
+        what: WHAT,
+    }
+}
