@@ -13,13 +13,14 @@ use ipnet::IpNet;
 use weft_problem::{Code, Command, Host, Problem, Remedy};
 
 use crate::firewall::host_rules::{HostRules, Masquerade};
+use crate::firewall::leaks::LeakFilter;
 use crate::link::desired::Desired;
 use crate::names::BridgeName;
 use crate::subnets::NextHop;
 
 mod capacity;
 pub(crate) mod io;
-mod routes;
+pub(crate) mod routes;
 mod settings;
 pub(crate) mod support;
 
@@ -40,6 +41,7 @@ pub struct Needs {
     bridge: BridgeName,
     /// The ranges from which containers get their addresses.
     ranges: BTreeSet<IpNet>,
+    leaks: LeakFilter,
     /// The host's own addresses on the bridge.
     addresses: BTreeSet<IpNet>,
     /// The address of the DNS server on the bridge.
@@ -72,6 +74,7 @@ impl Needs {
             host: host.clone(),
             bridge: links.bridge.clone(),
             ranges: links.ranges.clone(),
+            leaks: rules.leaks.clone(),
             addresses: links.addresses.clone(),
             answers_without_route: links.answers_without_route() && links.ranges.is_empty(),
             name_server: rules.local_ports.and_then(|ports| ports.name_server),
@@ -97,6 +100,7 @@ impl Needs {
             host,
             bridge,
             ranges,
+            leaks: LeakFilter::default(),
             addresses: BTreeSet::new(),
             answers_without_route: false,
             name_server: None,

@@ -90,6 +90,7 @@ pub use firewall::tables::{
 pub use host::Needs;
 pub use host::UnderlayAddress;
 pub use host::io::{Inspector, Prerequisites};
+pub use host::routes::Overlap;
 pub use host::support::Support;
 pub use io::Teardown;
 pub use io::release::Release;

@@ -75,6 +75,9 @@ pub struct Config {
     /// The previous IPAM range, which the administrator names to confirm that its saved allocations
     /// may be discarded. `daemon/refusal.rs` checks it.
     pub former_range: Option<Ipv4Net>,
+    /// Whether a new range may lie within a wider route of the host. That holds with the config
+    /// file of `weft init` or `weft join`, which ask the operator instead.
+    pub accepts_summary_routes: bool,
     /// How container IPv6 addresses are derived from IPv4 addresses; `None` disables IPv6 for
     /// containers.
     pub ipv6: Option<Ipv6Addresses>,
@@ -145,8 +148,13 @@ impl Config {
 
     /// Returns the container address ranges: IPv4, and IPv6 if it is enabled.
     pub fn ranges(&self) -> impl Iterator<Item = IpNet> {
-        let range6 = self.range.and_then(|range| self.ipv6?.of(range));
-        self.range
+        self.with_ipv6(self.range)
+    }
+
+    /// Returns an IPv4 range, and the IPv6 range that this configuration derives from it.
+    pub fn with_ipv6(&self, range: Option<Ipv4Net>) -> impl Iterator<Item = IpNet> {
+        let range6 = range.and_then(|range| self.ipv6?.of(range));
+        range
             .map(IpNet::V4)
             .into_iter()
             .chain(range6.map(IpNet::V6))

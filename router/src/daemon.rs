@@ -63,7 +63,7 @@ use crate::store::io::{Loaded, Store, Writer, protection};
 use audit::Audit;
 pub use boot::guard;
 pub use catalogue::idle_metrics;
-pub use refusal::{check, overlapping_route};
+pub use refusal::{check, overlapping_routes};
 use reload::Reloader;
 pub use reload::{ConfigSource, Reloaded};
 use resources::HostResources;

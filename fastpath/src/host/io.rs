@@ -19,6 +19,7 @@ use tokio::time::Instant;
 use weft_problem::Problem;
 
 use super::capacity::{self, NeighbourTable};
+use super::routes::Overlap;
 use super::settings::{MARK_IS_VALID, Nics, Setting, needed};
 use super::{Needs, routes as check};
 use crate::error::Error;
@@ -60,12 +61,12 @@ impl Prerequisites {
         }
     }
 
-    /// Returns a problem for each route of another program that overlaps a container range. This
-    /// check is read-only.
+    /// Returns each route of another program that overlaps a container range. This check is
+    /// read-only.
     ///
     /// # Errors
     /// Fails if the netlink request fails or times out.
-    pub async fn overlapping_routes(&self, needs: &Needs) -> Result<Vec<Problem>, Error> {
+    pub async fn overlapping_routes(&self, needs: &Needs) -> Result<Vec<Overlap>, Error> {
         let routes = affecting(&self.kernel, needs).await?;
         Ok(check::overlapping(needs, &routes))
     }
@@ -126,7 +127,7 @@ impl Prerequisites {
 
         // A dump of routes does not show the effect of routing rules, so look up the route to a
         // sample address in each network of the bridge.
-        let mut problems = check::overlapping(needs, &found);
+        let mut problems = check::overlap_problems(needs, &found);
         for address in needs.routed() {
             let mut hosts = address.hosts().skip(1);
             let Some(other) = hosts.find(|other| *other != address.addr()) else {

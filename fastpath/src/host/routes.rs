@@ -53,18 +53,46 @@ pub(crate) fn missing(needs: &Needs, routes: &[HostRoute]) -> Vec<IpNet> {
         .collect()
 }
 
-/// Returns a warning for each foreign route that overlaps a container range.
-pub(crate) fn overlapping(needs: &Needs, routes: &[HostRoute]) -> Vec<Problem> {
-    let mut problems = Vec::new();
+/// A route of another program that overlaps a container range.
+#[derive(Debug)]
+pub struct Overlap {
+    /// The addresses that the two have in common.
+    pub shared: IpNet,
+    /// Whether the route is strictly wider than the range, so that the bridge's route beats it.
+    pub is_summary: bool,
+    /// The problem to report.
+    pub problem: Problem,
+}
+
+/// Returns each foreign route that overlaps a container range.
+pub(crate) fn overlapping(needs: &Needs, routes: &[HostRoute]) -> Vec<Overlap> {
+    let mut overlaps = Vec::new();
     for route in routes {
         if route.is_default() || route.uses_bridge(needs) {
             continue;
         }
         let mut ranges = needs.ranges.iter();
         if let Some(range) = ranges.find(|range| overlap(**range, route.destination)) {
-            problems.push(overlap_problem(needs, *range, route));
+            let is_summary = !range.contains(&route.destination);
+            overlaps.push(Overlap {
+                shared: if is_summary {
+                    *range
+                } else {
+                    route.destination
+                },
+                is_summary,
+                problem: overlap_problem(needs, *range, route),
+            });
         }
     }
+    overlaps
+}
+
+/// Returns the problems of the gravest overlapping routes.
+pub(crate) fn overlap_problems(needs: &Needs, routes: &[HostRoute]) -> Vec<Problem> {
+    let overlaps = overlapping(needs, routes).into_iter();
+    let mut problems = Vec::from_iter(overlaps.map(|overlap| overlap.problem));
+    problems.sort_by_key(|problem| !problem.is_error());
     problems.truncate(NAMED);
     problems
 }
@@ -98,15 +126,15 @@ fn overlap_problem(needs: &Needs, range: IpNet, route: &HostRoute) -> Problem {
         IpNet::V4(_) => needs.host.setting("range"),
         IpNet::V6(_) => needs.host.setting("ipv6-prefix"),
     };
-    Problem::warning(
-        Code::RouteOverlap,
-        route.destination,
-        format!(
-            "range {range} overlaps the host's route to {}{device}",
-            route.destination
-        ),
-        format!("remove that route, or choose another range on every host with {setting}"),
-    )
+    let to = route.destination;
+    let text = format!("range {range} overlaps the host's route to {to}{device}");
+    let remedy = format!("remove that route, or choose another range on every host with {setting}");
+    if to.prefix_len() > range.prefix_len() && needs.leaks.covers_any(to) {
+        let text = format!("{text}: its packets for the used part of the range are dropped");
+        let remedy = format!("{remedy}; DHCP or a router advertisement may have added the route");
+        return Problem::error(Code::RouteOverlap, to, text, remedy);
+    }
+    Problem::warning(Code::RouteOverlap, to, text, remedy)
 }
 
 /// Returns the problem to report when policy routing diverts `network` away from the bridge.

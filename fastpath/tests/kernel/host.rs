@@ -163,7 +163,7 @@ fn overlapping_routes_are_listed_without_default_and_without_ours() {
             .unwrap();
         let found: Vec<_> = found
             .iter()
-            .map(|problem| (problem.code, problem.subject.as_str()))
+            .map(|one| (one.problem.code, one.problem.subject.as_str()))
             .collect();
         assert_eq!(found, [(weft_problem::Code::RouteOverlap, "10.40.0.0/16")]);
     });

@@ -64,12 +64,19 @@ fn flags_of(settings: &ConfigFile) -> Result<(Launch, PathBuf), CliError> {
     Ok((*flags, args.socket))
 }
 
+/// Whether a config file has the one setting that `weft init` and `weft join` always write.
+fn is_set_up(file: &ConfigFile) -> bool {
+    file.get("secret-file").is_some()
+}
+
 /// Validates the settings, and checks them against the state and the host. It changes nothing.
 pub(super) fn check(
     context: &mut super::Context<'_>,
     arguments: Launch,
+    file: &ConfigFile,
 ) -> Result<ExitCode, CliError> {
-    let (config, _) = config(arguments, context.socket.clone(), environment_secret()?)?;
+    let (mut config, _) = config(arguments, context.socket.clone(), environment_secret()?)?;
+    config.accepts_summary_routes = is_set_up(file);
     crate::setup::check_service_can_read(context.config.as_deref())?;
     let mut lines = vec!["the configuration is valid".to_owned()];
     if let Err(error) = daemon::check(&config) {
@@ -123,7 +130,8 @@ pub(super) fn run(
         ))
     });
 
-    let (config, filter) = config(*arguments, socket, secret.clone())?;
+    let (mut config, filter) = config(*arguments, socket, secret.clone())?;
+    config.accepts_summary_routes = is_set_up(&invocation.file);
     if config.secret.is_none()
         && std::env::var_os("WEAVE_PASSWORD").is_some_and(|value| !value.is_empty())
     {
@@ -243,6 +251,7 @@ fn config(
         route_masquerade: !launch.no_route_masquerade,
         range: launch.range.0,
         former_range: launch.former_range,
+        accepts_summary_routes: false,
         ipv6: ipv6(launch.ipv6_prefix, launch.range)?,
         init: launch.init,
         remove_after: launch.remove_after.map(|after| after.0),

@@ -328,7 +328,7 @@ fn dispatch(
         }
         Command::Launch {
             flags, check: true, ..
-        } => launch::check(&mut context, *flags),
+        } => launch::check(&mut context, *flags, &settings),
         Command::Launch {
             flags, guard: true, ..
         } => launch::guard(*flags, context.socket),

@@ -177,12 +177,15 @@ pub(super) fn run(
     let had_bridge = nix::net::if_::if_nametoindex(router.bridge.as_str()).is_ok();
     // A config file may have been provisioned. A bridge or installed files show that Weft has run.
     let is_untouched = plan.is_first || (plan.is_new && installed.is_empty());
-    if is_untouched
-        && !had_bridge
-        && let Some(config) = plan.config()
-    {
-        conflicts::check_ranges(&config, plan.founds, flags.force)?;
-        conflicts::check_dns_port(&config)?;
+    if let Some(config) = plan.config() {
+        if is_untouched && !had_bridge {
+            conflicts::check_ranges(&config, &[], plan.founds, flags.force)?;
+            conflicts::check_dns_port(&config)?;
+        } else if !is_untouched {
+            let before = plan.previous_config().unwrap_or_else(|| config.clone());
+            let taken = conflicts::taken_ranges(&before, history.state.as_ref());
+            conflicts::check_ranges(&config, &taken, false, flags.force)?;
+        }
     }
     host.save_flags(&mut installed)?;
     let host = &host;

@@ -9,8 +9,8 @@ use std::collections::BTreeSet;
 use std::os::unix::fs::FileTypeExt as _;
 
 use ipnet::{IpNet, Ipv4Net};
-use weft_api::{Host, Problem};
-use weft_fastpath::{Fastpath, Needs};
+use weft_api::Host;
+use weft_fastpath::{Fastpath, Needs, Overlap};
 
 use super::settings::{installation, next_state};
 use crate::config::{Config, ConfigError, Ipv6Addresses};
@@ -89,7 +89,7 @@ pub(super) fn check_mtu(config: &Config, mtu: u32) -> Result<(), String> {
 }
 
 /// Rejects a new IPAM range that overlaps a route of the host, because packets would go to the
-/// wrong network. `saved` is the range of the previous run. A range that is in use is accepted, and
+/// wrong network. `saved` is the range of the previous run. Its addresses are accepted, and
 /// `weft status` reports the overlap.
 async fn check_range(config: &Config, saved: Option<Ipv4Net>) -> anyhow::Result<()> {
     if saved == config.range {
@@ -102,24 +102,29 @@ async fn check_range(config: &Config, saved: Option<Ipv4Net>) -> anyhow::Result<
     }
     let needs = needs(config, &fastpath, config.ranges().collect());
     let overlaps = fastpath.prerequisites.overlapping_routes(&needs).await?;
-    match overlaps.first() {
-        Some(problem) => {
+    let is_accepted = |overlap: &Overlap| {
+        (overlap.is_summary && config.accepts_summary_routes)
+            || config
+                .with_ipv6(saved)
+                .any(|old| old.contains(&overlap.shared))
+    };
+    match overlaps.iter().find(|overlap| !is_accepted(overlap)) {
+        Some(Overlap { problem, .. }) => {
             Err(ConfigError(format!("{}: {}", problem.message, problem.remedy)).into())
         }
         None => Ok(()),
     }
 }
 
-/// Returns the first route of another program that overlaps `range`, as a problem.
+/// Returns the routes of other programs that overlap `range`.
 ///
 /// # Errors
 /// Fails if the routes cannot be read.
-pub fn overlapping_route(config: &Config, range: IpNet) -> anyhow::Result<Option<Problem>> {
+pub fn overlapping_routes(config: &Config, range: IpNet) -> anyhow::Result<Vec<Overlap>> {
     super::runtime()?.block_on(async {
         let fastpath = Fastpath::new(config.bridge.as_str().parse()?)?;
         let needs = needs(config, &fastpath, [range].into());
-        let overlaps = fastpath.prerequisites.overlapping_routes(&needs).await?;
-        Ok(overlaps.into_iter().next())
+        Ok(fastpath.prerequisites.overlapping_routes(&needs).await?)
     })
 }
 

@@ -43,7 +43,7 @@ pub(crate) struct RouterFlags {
 pub(crate) struct Setup {
     #[command(flatten)]
     pub launch: Launch,
-    /// Take the range even if this host talks to addresses in it
+    /// Take the range even if this host talks to it, or has a wider route
     #[arg(long)]
     pub force: bool,
 }

@@ -1,6 +1,6 @@
-//! Refuses a first `weft init` or `weft join` that would take something away from the host.
+//! Refuses a first setup, or a change of the range, that would take something away from the host.
 //!
-//! Later starts skip these checks, so that a stranger's connection cannot keep a router down.
+//! Other starts skip these checks, so that a stranger's connection cannot keep a router down.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
@@ -9,10 +9,14 @@ use std::os::fd::AsRawFd as _;
 use anyhow::{Result, bail};
 use ipnet::{IpNet, Ipv4Net};
 use nix::errno::Errno;
-use nix::sys::socket::{self, AddressFamily, SockFlag, SockType, SockaddrIn, setsockopt, sockopt};
+use nix::ifaddrs::getifaddrs;
+use nix::sys::socket::{
+    self, AddressFamily, SockFlag, SockType, SockaddrIn, SockaddrStorage, setsockopt, sockopt,
+};
 use weft_api::DNS_ADDRESS;
 use weft_router::config::Config;
 use weft_router::daemon;
+use weft_router::store::State;
 
 use crate::ports;
 
@@ -33,17 +37,56 @@ const ALTERNATIVES: [Ipv4Net; 4] = [
 /// The state of an established connection in `/proc/net/tcp`.
 const ESTABLISHED: &str = "01";
 
-/// Refuses a range in which the host has a route, a resolver or the peer of a TCP connection.
-/// `force` accepts the last two. Only a host that `founds` the cluster chooses the range alone.
-pub(super) fn check_ranges(config: &Config, founds: bool, force: bool) -> Result<()> {
-    for range in config.ranges() {
+/// Returns the ranges that the router has run with. The config file `before` the command may have
+/// been edited since, so the state and the bridge overrule it.
+pub(super) fn taken_ranges(before: &Config, state: Option<&State>) -> Vec<IpNet> {
+    let saved = state.and_then(|state| Some(state.ipam.as_ref()?.range));
+    let mut ranges = Vec::from_iter(before.with_ipv6(saved.or(before.range)));
+    let addresses = getifaddrs().into_iter().flatten();
+    let on_bridge: Vec<IpAddr> = addresses
+        .filter(|one| one.interface_name == before.bridge.as_str())
+        .filter_map(|one| ip_address(&one.address?))
+        .collect();
+    let is_on_bridge = |range: &IpNet| on_bridge.iter().any(|own| range.contains(own));
+    if ranges.iter().any(is_on_bridge) {
+        ranges.retain(is_on_bridge);
+    }
+    ranges
+}
+
+fn ip_address(address: &SockaddrStorage) -> Option<IpAddr> {
+    let four = address.as_sockaddr_in().map(|four| four.ip().into());
+    four.or_else(|| Some(address.as_sockaddr_in6()?.ip().into()))
+}
+
+/// Refuses a range in which the host has a route, a resolver or the peer of a TCP connection,
+/// outside the ranges that are `taken` already. `force` accepts the last two, and a route that is
+/// wider than the range. Only a host that `founds` the cluster chooses the range alone.
+pub(super) fn check_ranges(
+    config: &Config,
+    taken: &[IpNet],
+    founds: bool,
+    force: bool,
+) -> Result<()> {
+    let is_taken = |part: IpNet| taken.iter().any(|range| range.contains(&part));
+    for range in config.ranges().filter(|range| !is_taken(*range)) {
+        let is_added = |address: IpAddr| range.contains(&address) && !is_taken(address.into());
+        let mut routes = daemon::overlapping_routes(config, range)?;
+        routes.retain(|route| !is_taken(route.shared));
         let (conflict, override_advice) =
-            if let Some(route) = daemon::overlapping_route(config, range)? {
-                (route.message, "remove that route")
-            } else if !force && let Some(used) = used_address(range) {
+            if let Some(route) = routes.iter().find(|route| !route.is_summary) {
+                (route.problem.message.clone(), "remove that route")
+            } else if force {
+                continue;
+            } else if let Some(used) = used_address(is_added) {
                 (
                     format!("range {range} would cut this host off from {used}"),
                     "accept that with `--force`",
+                )
+            } else if let Some(route) = routes.pop() {
+                (
+                    route.problem.message,
+                    "take the range out of that wider route with `--force`",
                 )
             } else {
                 continue;
@@ -65,26 +108,27 @@ pub(super) fn check_ranges(config: &Config, founds: bool, force: bool) -> Result
 
 fn free_range(config: &Config) -> Result<Option<IpNet>> {
     for range in ALTERNATIVES.map(IpNet::V4) {
-        if used_address(range).is_none() && daemon::overlapping_route(config, range)?.is_none() {
+        let used = used_address(|address| range.contains(&address));
+        if used.is_none() && daemon::overlapping_routes(config, range)?.is_empty() {
             return Ok(Some(range));
         }
     }
     Ok(None)
 }
 
-/// Describes a remote address in `range` that the host uses.
-fn used_address(range: IpNet) -> Option<String> {
+/// Describes a remote address that the host uses, and that Weft would take.
+fn used_address(is_added: impl Fn(IpAddr) -> bool) -> Option<String> {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let resolvers = RESOLVER_FILES.map(read).join("\n");
     let mut resolvers = resolvers.lines().filter_map(resolver);
-    if let Some(address) = resolvers.find(|address| range.contains(address)) {
+    if let Some(address) = resolvers.find(|address| is_added(*address)) {
         return Some(format!("its DNS resolver {address}"));
     }
 
     let sockets = read("/proc/thread-self/net/tcp") + &read("/proc/thread-self/net/tcp6");
     let mut connections = sockets.lines().filter_map(connection);
     // With both ends in the range, a connection is left over from an earlier installation.
-    let (_, peer) = connections.find(|(own, peer)| range.contains(peer) && !range.contains(own))?;
+    let (_, peer) = connections.find(|(own, peer)| is_added(*peer) && !is_added(*own))?;
     Some(format!("{peer}, with which it has a TCP connection"))
 }
 

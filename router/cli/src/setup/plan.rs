@@ -200,8 +200,12 @@ impl Plan {
     /// Returns the router's configuration, without the secret; `None` if it is invalid, which the
     /// router itself reports.
     pub(super) fn config(&self) -> Option<Config> {
-        let text = self.changes.edit(&self.before).ok()?;
-        launch::without_secret(&ConfigFile::parse(&text, Reader::Router).ok()?).ok()
+        parse_config(&self.changes.edit(&self.before).ok()?)
+    }
+
+    /// Returns the same for the config file before the call.
+    pub(super) fn previous_config(&self) -> Option<Config> {
+        parse_config(&self.before)
     }
 
     /// Writes the secret file. Returns whether it has changed.
@@ -239,6 +243,10 @@ impl History {
         };
         self.is_connected && self.state.as_ref().is_some_and(was_in_use)
     }
+}
+
+fn parse_config(text: &str) -> Option<Config> {
+    launch::without_secret(&ConfigFile::parse(text, Reader::Router).ok()?).ok()
 }
 
 /// Checks the cluster of a token or a flag against the host's, and sets it if the host has none.
