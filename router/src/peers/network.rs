@@ -31,7 +31,7 @@ use std::time::Instant;
 use weft_api::Host;
 use weft_fastpath::{LeakFilter, MacAddr, Remote, Uplink};
 use weft_gossip::{
-    ClusterId, Connected, ConnectionError, EntryChange, Input, Mesh, PeerName, Record,
+    CatchUp, ClusterId, Connected, ConnectionError, EntryChange, Input, Mesh, PeerName, Record,
     RecordEntries,
 };
 use weft_ipam::arbiter::{Arbiter, Lease, LeaseList, Lessee};
@@ -482,9 +482,13 @@ impl Network {
     /// Returns the addresses whose leases have changed since the last call, and updates `used`.
     pub(crate) fn take_changed_leases(&mut self) -> BTreeSet<Ipv4Addr> {
         let changed = self.locator.arbiter.take_changed();
-        let is_catching_up = self.is_catching_up();
+        let has_caught_up = match self.mesh.startup().catch_up {
+            CatchUp::Waiting { .. } => false,
+            CatchUp::Isolated => self.mesh.records().next().is_none(),
+            CatchUp::Done => true,
+        };
         self.used
-            .update(&changed, &self.locator.arbiter, is_catching_up);
+            .update(&changed, &self.locator.arbiter, has_caught_up);
         changed
     }
 

@@ -14,16 +14,15 @@ use weft_ipam::arbiter::Arbiter;
 #[derive(Debug, Default)]
 pub(crate) struct UsedPrefixes {
     pub(crate) all: Arc<BTreeSet<Ipv4Net>>,
-    /// The blocks of the previous run, which stay until gossip has caught up.
+    /// The prefixes of the previous run, which stay until gossip has caught up.
     inherited: BTreeSet<Ipv4Net>,
     /// Whether `all` has changed since this was last reset.
     pub(crate) has_changed: bool,
 }
 
 impl UsedPrefixes {
-    /// Adds the blocks among the prefixes that the previous run has saved.
-    pub(crate) fn inherit(&mut self, mut saved: BTreeSet<Ipv4Net>) {
-        saved.retain(|prefix| *prefix == block_of(prefix.addr()));
+    /// Adds the prefixes that the previous run has saved.
+    pub(crate) fn inherit(&mut self, saved: BTreeSet<Ipv4Net>) {
         Arc::make_mut(&mut self.all).extend(&saved);
         self.inherited = saved;
     }
@@ -33,15 +32,17 @@ impl UsedPrefixes {
         &mut self,
         changed: &BTreeSet<Ipv4Addr>,
         arbiter: &Arbiter,
-        is_catching_up: bool,
+        has_caught_up: bool,
     ) {
         let mut blocks: BTreeSet<_> = changed.iter().copied().map(block_of).collect();
-        if !is_catching_up {
-            blocks.append(&mut self.inherited);
+        if has_caught_up {
+            let expired = std::mem::take(&mut self.inherited);
+            blocks.extend(expired.iter().map(|prefix| block_of(prefix.addr())));
         }
-        for block in blocks.difference(&self.inherited) {
-            let within = *block..=Ipv4Net::from(block.broadcast());
-            let wanted = arbiter.attached_in(*block);
+        for block in blocks {
+            let within = block..=Ipv4Net::from(block.broadcast());
+            let mut wanted = arbiter.attached_in(block);
+            wanted.extend(self.inherited.range(within.clone()));
             if self.all.range(within.clone()).ne(&wanted) {
                 let all = Arc::make_mut(&mut self.all);
                 all.extract_if(within, |_| true).for_each(drop);
@@ -97,7 +98,7 @@ mod tests {
                 arbiter.set(PeerName::from_u64(peer), Presence::Reachable, leases.collect());
                 records.insert(peer, listed);
                 let before = Arc::clone(&used.all);
-                used.update(&arbiter.take_changed(), &arbiter, false);
+                used.update(&arbiter.take_changed(), &arbiter, true);
                 prop_assert_eq!(std::mem::take(&mut used.has_changed), before != used.all);
 
                 let leases = Vec::from_iter(records.values().flatten());
@@ -115,12 +116,12 @@ mod tests {
     }
 
     #[test]
-    fn a_saved_block_stays_until_gossip_has_caught_up() {
+    fn a_saved_prefix_stays_until_gossip_has_caught_up() {
         let mut used = UsedPrefixes::default();
-        used.inherit([block_of(address(1))].into());
-        used.update(&[address(1)].into(), &Arbiter::default(), true);
-        assert_eq!(used.all.len(), 1);
-        used.update(&BTreeSet::new(), &Arbiter::default(), false);
+        used.inherit([block_of(address(1)), address(4).into()].into());
+        used.update(&[1, 4].map(address).into(), &Arbiter::default(), false);
+        assert_eq!(used.all.len(), 2);
+        used.update(&BTreeSet::new(), &Arbiter::default(), true);
         assert!(used.all.is_empty());
     }
 }
