@@ -100,6 +100,8 @@ two_hosts() {
   ip netns add host1
   boot_each host1
   copy host1 tests/release/two-hosts.sh
+  # The NSS module is a decoy: a static binary must not load it.
+  on host1 'echo "hosts: myhostname files dns" >/etc/nsswitch.conf'
   on host1 'tar -xzf weft-*.tar.gz; ./two-hosts.sh /root/weft-*/'
 }
 
@@ -202,6 +204,51 @@ END
   echo "ok      a Compose service behind a VIP, on a LAN"
 }
 
+# host2 gets its address, its default route and its DNS server from the LAN's router, by DHCP.
+installed_host() {
+  three_hosts_on_a_lan
+  plug router eth0 lan 192.0.2.254
+  name 192.0.2.80 wiki.example.org
+  boot router
+  use_networkd router <<'END'
+[Network]
+Address=192.0.2.254/24
+DHCPServer=yes
+[DHCPServer]
+PoolOffset=2
+PoolSize=1
+DNS=192.0.2.254
+END
+  on router 'echo DNSStubListenerExtra=192.0.2.254 >>/etc/systemd/resolved.conf
+    systemctl restart systemd-resolved'
+  use_networkd host2 <<<$'[Network]\nDHCP=yes'
+  expect host2 'ip route show default' 'proto dhcp'
+  expect host2 'grep ^hosts: /etc/nsswitch.conf' 'resolve [!UNAVAIL=return]'
+
+  follow < <(section 'Linux hosts')
+  expect_mesh 'sleeve to 192.0.2.' host1 host2 host3
+  expect host2 'ip netns exec db getent ahostsv4 wiki.example.org' 192.0.2.80
+  expect host2 'systemctl start weft-resolved; resolvectl status weft' '-LLMNR -mDNS'
+  expect host3 'resolvectl revert weft; weft init --no-dns'
+  expect host3 'systemctl start weft-resolved; resolvectl status weft' '-LLMNR -mDNS'
+  expect host2 'weft uninstall --yes; test ! -e /etc/netns; getent ahostsv4 wiki.example.org'
+  echo "ok      Linux hosts, as Debian installs them, with DHCP and nss-resolve"
+}
+
+# Nothing of the package runs any more when the purge removes the network.
+purge() {
+  start_over
+  plug host1 eth0 lan 192.0.2.1
+  boot_each host1
+  copy host1 "$target"/dist/weft_*_"$(dpkg --print-architecture)".deb
+  tar -C "$busybox" -c . | on host1 'docker import - busybox' >/dev/null
+  expect host1 'dpkg --install weft_*.deb; weft init'
+  expect host1 'docker run --detach --network weft busybox sleep 600'
+  expect host1 'dpkg --purge weft' "removed the Docker network 'weft'"
+  expect host1 '! { docker network ls; ip link; ss -lx; ls /etc /var/lib /var/log; } | grep weft'
+  echo "ok      a purge of the package removes Docker's network"
+}
+
 # host3 is the DNS server of the LAN. host1 is configured with it, and host2 has it as a fallback.
 names_on_the_host() {
   local action before
@@ -235,7 +282,7 @@ busybox=$image
 [ $# -gt 0 ] || set -- busybox bookworm trixie
 for system; do
   echo "$system"
-  use_system "$system"
+  use_system "$system" libnss-myhostname
   two_hosts
   [ "$system" != busybox ] || continue
   package
@@ -249,6 +296,8 @@ for system; do
     use_system "$system" docker.io docker-cli docker-compose curl
   fi
   compose
-  use_system "$system" systemd-resolved
+  purge
+  use_system --installed "$system" systemd-resolved
+  installed_host
   names_on_the_host
 done

@@ -13,10 +13,16 @@ cgroup=$(mktemp -d "$hosts/cgroup/weft-XXXXXX")
 trap 'power_off; rmdir "$cgroup"' EXIT
 
 # Sets $image to the root file system of busybox, or of a Debian release with further packages.
-use_system() { # SYSTEM [PACKAGE...]
-  # The pages use ip, ping and ssh. The NSS module is a decoy: a static binary must not load it.
-  local packages="systemd-sysv dbus iproute2 iputils-ping openssh-server libnss-myhostname ${*:2}"
-  image=$systems/$1-$(cksum <<<"$packages" | cut -d' ' -f1)
+# With --installed, it also has Debian's base system and all recommended packages.
+use_system() { # [--installed] SYSTEM [PACKAGE...]
+  local options=(--variant=essential)
+  if [ "$1" = --installed ]; then
+    options=(--variant=important --aptopt='APT::Install-Recommends "true"')
+    shift
+  fi
+  # The pages use ip, ping and ssh.
+  local packages="systemd-sysv dbus iproute2 iputils-ping openssh-server ${*:2}"
+  image=$systems/$1-$(cksum <<<"${options[*]} $packages" | cut -d' ' -f1)
   [ ! -d "$image" ] || return 0
   local new=$image.new
   rm -rf "$new"
@@ -26,8 +32,8 @@ use_system() { # SYSTEM [PACKAGE...]
     chroot "$new" /bin/busybox --install -s /bin
     install /dev/stdin "$new/sbin/init" <<<$'#!/bin/sh\nsleep 3600 & wait'
   else
-    mmdebstrap --quiet --variant=essential --include="$packages" "$1" "$new"
-    echo "hosts: myhostname files dns" >"$new/etc/nsswitch.conf"
+    mmdebstrap --quiet "${options[@]}" --include="$packages" "$1" "$new"
+    # docs/releasing.md lists every change to a host. Make none that a user would not make.
     truncate --size=0 "$new/etc/machine-id"
     [ -L "$new/etc/resolv.conf" ] || truncate --size=0 "$new/etc/resolv.conf"
     chroot "$new" sh -ec 'mkdir -p /root/.ssh; cd /root/.ssh
@@ -130,6 +136,15 @@ plug() { # HOST INTERFACE SWITCH ADDRESS [MTU]: creates the namespace and the sw
   ip -n "$1" address add "$4/24" dev "$2"
   ip -n "$1" link set "$2" up mtu "${5:-1500}"
   ip -n "$1" link set lo up
+}
+
+# Hands eth0 of a running host over to systemd-networkd, with the settings on stdin.
+use_networkd() { # HOST
+  ip -n "$1" -4 address flush eth0
+  on "$1" '{ printf "[Match]\nName=eth0\n"; cat; } >/etc/systemd/network/eth0.network
+    systemctl --quiet enable systemd-networkd
+    systemctl restart systemd-networkd
+    /lib/systemd/systemd-networkd-wait-online --ipv4 --interface=eth0:routable'
 }
 
 # HOST (10.0.NUMBER.1) ── edge (198.51.100.NUMBER) ── internet
