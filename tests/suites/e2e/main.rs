@@ -21,6 +21,7 @@ mod endpoints;
 mod ethernet;
 mod expose;
 mod firewalls;
+mod foreign_routes;
 mod founding;
 mod frag;
 mod gateway;

@@ -14,7 +14,7 @@ use rand::seq::SliceRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use rayon::iter::{IntoParallelIterator as _, ParallelIterator as _};
 use weft_tests::host::first_address;
-use weft_tests::problems::{Code, find};
+use weft_tests::problems::{Code, find, in_status};
 use weft_tests::traffic::{ECHO_PORT, Echo};
 use weft_tests::{Machine, deadline, scenario, seeds};
 
@@ -22,6 +22,7 @@ use lab::{Draw, FORWARDED_PORT, GUEST, HOST, Lab, NEIGHBOUR, VAULT};
 use probes::Probes;
 
 const LIMIT: Duration = Duration::from_secs(40);
+const CONFIG: &str = "/etc/weft/weft.toml";
 const VIP: &str = "10.99.0.50";
 const POLICY: &str =
     "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: web},
@@ -49,6 +50,9 @@ fn run(seed: u64) -> Result<()> {
     let mut steps = vec![Step::Route, Step::Vip, Step::Egress, Step::Policy];
     steps.shuffle(&mut rng);
     steps.insert(rng.random_range(2..=4), Step::Reboot);
+    for step in [Step::ForeignRoutes, Step::Widen] {
+        steps.insert(rng.random_range(0..=steps.len()), step);
+    }
     steps.insert(0, Step::Install);
     steps.push(Step::Uninstall);
 
@@ -82,6 +86,8 @@ enum Step {
     Vip,
     Egress,
     Policy,
+    ForeignRoutes,
+    Widen,
     Reboot,
     Uninstall,
 }
@@ -118,6 +124,8 @@ impl Trial<'_> {
                 host.run("./weft policy apply -", POLICY)?
                     .success("weft policy apply")?;
             }
+            Step::ForeignRoutes => self.add_foreign_routes()?,
+            Step::Widen => self.widen()?,
             Step::Reboot => {
                 let (web, _) = self.web.as_ref().context("no container")?;
                 self.lab
@@ -138,6 +146,7 @@ impl Trial<'_> {
         let mut flags = draw.site_flags("here");
         let mut has_overlap = draw.uses_range();
         let mut takes_port_53 = draw.dns_server == "0.0.0.0";
+        let mut needs_force = draw.has_summary;
         let before = self.lab.snapshot()?;
         loop {
             let Lab { host, peer, .. } = &self.lab;
@@ -164,15 +173,21 @@ impl Trial<'_> {
                 flags.push_str(" --no-dns");
                 continue;
             }
+            if needs_force && !has_overlap && refusal.contains("--force") {
+                needs_force = false;
+                flags.push_str(" --force");
+                continue;
+            }
             ensure!(has_overlap && refusal.contains("10.40.0."), "{refusal}");
             has_overlap = false;
-            let range = if draw.joins {
+            let range = if draw.joins || draw.has_summary {
                 "10.200.0.0/16"
             } else {
                 free_range(&refusal)?
             };
             founding = format!("{founding} --range {range}");
         }
+        ensure!(!needs_force, "the summary route was overruled unasked");
         if !draw.joins {
             self.lab
                 .peer
@@ -231,6 +246,69 @@ impl Trial<'_> {
                 .expect_tcp(client, (web.into(), ECHO_PORT), client == "intruder");
         }
         Ok(())
+    }
+
+    fn range(&self) -> Result<Ipv4Net> {
+        let range = self.lab.host.host().status()?["ipam"]["range"].take();
+        Ok(range.as_str().context("no range")?.parse()?)
+    }
+
+    /// The operator routes an unused address of the range to the neighbour, which then also claims
+    /// the addresses of a container. That container has no server.
+    fn add_foreign_routes(&mut self) -> Result<()> {
+        let [first, second, ..] = self.range()?.network().octets();
+        let unused = IpAddr::from([first, second, 77, 5]);
+        self.lab.route_to_neighbour(unused, "static")?;
+        self.probes.expect("host", (unused, ECHO_PORT), true);
+        self.probes
+            .expect("guest", (unused, ECHO_PORT), self.lab.draw.forwards);
+
+        let db = first_address(&self.lab.peer.shell("ip netns add db && ./weft attach db")?)?;
+        for (address, protocol) in [
+            (db.into(), "dhcp"),
+            (format!("fd00:77::{db}").parse()?, "ra"),
+        ] {
+            self.lab.route_to_neighbour(address, protocol)?;
+            for client in ["host", "guest"] {
+                self.probes.expect(client, (address, ECHO_PORT), false);
+            }
+        }
+        deadline::until_true("just these two routes are errors", LIMIT, || {
+            let mut problems = in_status(self.lab.host.host())?;
+            problems.retain(|one| one.code == Code::RouteOverlap && one.is_error());
+            Ok(problems.len() == 2)
+        })
+        .map(drop)
+    }
+
+    /// Doubles the range. That must be refused if the host needs an added address, and only then.
+    fn widen(&self) -> Result<()> {
+        let Lab {
+            host, peer, draw, ..
+        } = &self.lab;
+        let range = self.range()?;
+        let wider = range.supernet().context("no wider range")?;
+        let with_flag = format!("./weft init --range {wider}");
+        let command = if draw.edits_config {
+            format!("sed -i -e '1i range = \"{wider}\"' -e /^range/d {CONFIG}; ./weft init")
+        } else {
+            with_flag.clone()
+        };
+        let is_added = |text: &&str| text.parse().is_ok_and(|one: Ipv4Addr| wider.contains(&one));
+        let is_needed = [draw.operator, draw.resolver, HOST[0]].iter().any(is_added);
+
+        host.shell(&format!("cp {CONFIG} /run/config"))?;
+        let outcome = host.run(&command, "")?;
+        let is_refused = outcome.code != 0;
+        ensure!(is_refused == (is_needed || draw.has_summary), "{outcome:?}");
+        if is_needed {
+            ensure!(self.range()? == range, "the range has changed: {outcome:?}");
+            return host.shell(&format!("cp /run/config {CONFIG}")).map(drop);
+        }
+        if is_refused {
+            host.shell(&format!("{command} --force"))?;
+        }
+        peer.shell(&with_flag).map(drop)
     }
 
     fn route(&mut self) -> Result<()> {

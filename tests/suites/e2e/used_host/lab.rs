@@ -52,6 +52,12 @@ pub(super) struct Draw {
     masqueraded: &'static str,
     forwarded: &'static str,
     rp_filter: &'static str,
+    /// Whether DHCP has added host routes to the resolver and the vault, by the default gateway.
+    has_dhcp: bool,
+    /// Whether the host has a route to 10.0.0.0/8.
+    pub(super) has_summary: bool,
+    /// Whether the operator changes the range in the config file, instead of with a flag.
+    pub(super) edits_config: bool,
 }
 
 impl Draw {
@@ -84,6 +90,9 @@ impl Draw {
             masqueraded: pick(rng, &["oifname != $guests", "oifname $lan"]),
             forwarded: pick(rng, &["fib daddr type local", "iifname != $guests"]),
             rp_filter: pick(rng, &["0", "1", "2"]),
+            has_dhcp: rng.random(),
+            has_summary: rng.random_bool(0.4),
+            edits_config: rng.random(),
         }
     }
 
@@ -108,6 +117,8 @@ impl Draw {
             rp_filter,
             resolver,
             has_static_routes,
+            has_dhcp,
+            has_summary,
             ..
         } = self;
         let forwards = u8::from(self.forwards);
@@ -137,6 +148,13 @@ impl Draw {
                 ip route replace 10.99.1.128/26 via 10.99.0.2
                 ip route replace fd99:1::7:0/112 via fd99::2
             fi
+            if {has_dhcp}; then
+                for to in default {resolver} 10.77.0.1; do
+                    ip route replace $to via 10.99.0.254 proto dhcp metric 1024
+                done
+                ip route replace fd77::1 via fd99::254 proto dhcp
+            fi
+            if {has_summary}; then ip route replace 10.0.0.0/8 via 10.99.0.254; fi
             nft "table inet own {{
                 chain in {{ type nat hook prerouting priority -100
                     ip daddr 10.99.0.1 tcp dport {RELAYED_PORT} dnat ip to 10.99.1.4:7007
@@ -160,6 +178,8 @@ pub(super) struct Lab<'a> {
     sessions: Vec<[TcpStream; 2]>,
     dns_server: Option<UdpSocket>,
     servers: Vec<Echo>,
+    /// The commands for the routes that the host has got since its first boot.
+    later_routes: Vec<String>,
     namespaces: BTreeMap<&'static str, Netns>,
     pub(super) host: Machine,
     pub(super) peer: Machine,
@@ -187,6 +207,7 @@ impl<'a> Lab<'a> {
             sessions: Vec::new(),
             dns_server: None,
             servers: Vec::new(),
+            later_routes: Vec::new(),
             namespaces,
             host,
             peer,
@@ -258,6 +279,21 @@ impl<'a> Lab<'a> {
             .collect()
     }
 
+    /// Starts a server at `address` on the neighbour, and gives the host a lasting route to it.
+    pub(super) fn route_to_neighbour(&mut self, address: IpAddr, protocol: &str) -> Result<()> {
+        let neighbour = self.neighbour.netns();
+        let (via, flags) = match address {
+            IpAddr::V4(_) => (NEIGHBOUR[0], ""),
+            IpAddr::V6(_) => (NEIGHBOUR[1], " nodad preferred_lft 0"),
+        };
+        neighbour.ip(&format!("address add {address} dev lo{flags}"))?;
+        self.servers.push(Echo::start_at(neighbour, address)?);
+        let command = format!("ip route replace {address} via {via} proto {protocol}");
+        self.host.shell(&command)?;
+        self.later_routes.push(command);
+        Ok(())
+    }
+
     /// Reboots the host. The command `start` runs before its own services.
     pub(super) fn reboot(&mut self, start: &str) -> Result<()> {
         self.sessions.clear();
@@ -272,6 +308,7 @@ impl<'a> Lab<'a> {
             done",
         )?;
         self.host.shell(&self.draw.boot_script())?;
+        self.host.shell(&self.later_routes.join(" && "))?;
         self.host.shell(start)?;
         self.start_services()
     }
