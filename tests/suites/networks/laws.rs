@@ -11,6 +11,7 @@ use weft_tests::{Fabric, deadline};
 use crate::flows::{self, Address, Choices, Flow, Kind, Party};
 use crate::lab::Lab;
 use crate::model::{self, Expectation, Verdict};
+use crate::network::Network;
 use crate::plaintext::Exemptions;
 use crate::probe::{Attempt, Probe};
 use crate::scenario::{Disruption, Id, Step};
@@ -60,6 +61,8 @@ pub(crate) struct Laws {
     first: usize,
     /// The first sighting that is not judged yet.
     first_sighting: usize,
+    /// The network of the last round, of which every host had heard, and the step of that round.
+    last_round: Option<(Network, Step)>,
     /// What worked at the last check, if the steps since then have only added to the network.
     kept: BTreeSet<(Flow, Party)>,
 }
@@ -74,6 +77,7 @@ impl Laws {
             expected: BTreeMap::new(),
             first: 0,
             first_sighting: 0,
+            last_round: None,
             exemptions: Exemptions::new(),
             kept: BTreeSet::new(),
         })
@@ -89,9 +93,10 @@ impl Laws {
             self.kept.clear();
         }
         lab.take(step, &mut |lab| {
+            self.find_unencrypted_between_rounds(lab);
             self.begin(lab);
             self.send(lab, |_, _| true, WINDOW)?;
-            self.find_unencrypted(lab, step);
+            self.find_unencrypted(&lab.network, step);
             // The guide names a flush as a gap, and a reboot moves addresses.
             if matches!(
                 step,
@@ -109,9 +114,7 @@ impl Laws {
     }
 
     fn check(&mut self, lab: &Lab<'_>) -> Result<()> {
-        // A new route applies only once the hosts have heard of it.
-        self.probe.read_tap(lab);
-        self.first_sighting = self.probe.sightings.len();
+        self.find_unencrypted_between_rounds(lab);
         self.begin(lab);
         for exemption in self
             .expected
@@ -135,7 +138,7 @@ impl Laws {
         self.wait_for_denials(lab)?;
         self.probe.round(lab, &[], WINDOW)?;
         self.find_forbidden();
-        self.find_unencrypted(lab, &Step::Check);
+        self.find_unencrypted(&lab.network, &Step::Check);
         self.kept = self.working(lab)?;
         self.kept.retain(|(flow, _)| {
             !matches!(flow.to, Address::Vip(..)) && !matches!(flow.kind, Kind::Raw(_))
@@ -267,13 +270,23 @@ impl Laws {
         }
     }
 
-    fn find_unencrypted(&mut self, lab: &Lab<'_>, step: &Step) {
+    /// Judges by the earlier network, because a new route applies only once the hosts have heard
+    /// of it.
+    fn find_unencrypted_between_rounds(&mut self, lab: &Lab<'_>) {
+        self.probe.read_tap(lab);
+        if let Some((network, step)) = self.last_round.take() {
+            self.find_unencrypted(&network, &step);
+        }
+    }
+
+    fn find_unencrypted(&mut self, network: &Network, step: &Step) {
+        self.last_round = Some((network.clone(), step.clone()));
         let all = &self.probe.sightings;
         for leak in all[self.first_sighting..]
             .iter()
-            .filter(|sighting| sighting.is_leak(&lab.network))
+            .filter(|sighting| sighting.is_leak(network))
         {
-            if let Some(exemption) = leak.exemption(all, &lab.network, step) {
+            if let Some(exemption) = leak.exemption(all, network, step) {
                 *self.exemptions.entry(exemption).or_default() += 1;
             } else {
                 let flow = self.probe.attempts[leak.attempt].flow;

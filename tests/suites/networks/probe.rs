@@ -16,7 +16,7 @@ use regex::bytes::Regex;
 use socket2::{Domain, Protocol, Socket, Type};
 use weft_tests::{Fabric, deadline};
 
-use crate::flows::{Flow, Kind, Party};
+use crate::flows::{Flow, Kind, PORTS, Party};
 use crate::frames;
 use crate::lab::Lab;
 use crate::plaintext::Sighting;
@@ -257,19 +257,24 @@ impl Probe {
         Some(digits.fold(0, |number, digit| 10 * number + usize::from(digit - b'0')))
     }
 
-    /// A connection that must not arrive never sends its token, so its port has to tell.
+    /// A connection that must not arrive never sends its token, so every SYN to a server's port
+    /// counts. Its source port names the attempt; if NAT has changed that, another one stands in.
     fn attempt_of_syn(&self, frame: &[u8]) -> Option<usize> {
         let TransportSlice::Tcp(tcp) = LaxSlicedPacket::from_ethernet(frame).ok()?.transport?
         else {
             return None;
         };
-        if !tcp.syn() {
+        if !tcp.syn() || tcp.ack() {
             return None;
         }
-        let ports = (tcp.source_port(), tcp.destination_port());
-        self.attempts
-            .iter()
-            .rposition(|attempt| (attempt.source_port, attempt.flow.port) == ports)
+        let latest = |matches: &dyn Fn(&Attempt) -> bool| {
+            let mut all = self.attempts.iter();
+            all.rposition(|attempt| attempt.flow.kind == Kind::Tcp && matches(attempt))
+        };
+        let port = tcp.destination_port();
+        let to_same_port = latest(&|attempt| attempt.flow.port == port);
+        let stand_in = to_same_port.or_else(|| latest(&|_| PORTS.contains(&port)))?;
+        latest(&|attempt| attempt.source_port == tcp.source_port()).or(Some(stand_in))
     }
 }
 

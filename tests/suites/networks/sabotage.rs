@@ -1,9 +1,11 @@
 //! Breaks each law on purpose, to show that the check notices.
 
+use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
+use crate::flows::PORTS;
 use crate::lab::Lab;
 use crate::laws::{Laws, Symptom};
 use crate::scenario::{Scenario, Step};
@@ -21,7 +23,15 @@ steps:
 ";
 
 fn expect(symptoms: &[Symptom], sabotage: impl FnOnce(&Lab<'_>) -> Result<()>) -> Result<()> {
-    let scenario = Scenario::parse(NETWORK)?;
+    expect_after(NETWORK, symptoms, sabotage)
+}
+
+fn expect_after(
+    network: &str,
+    symptoms: &[Symptom],
+    sabotage: impl FnOnce(&Lab<'_>) -> Result<()>,
+) -> Result<()> {
+    let scenario = Scenario::parse(network)?;
     weft_tests::sys::raise_descriptor_limit();
     weft_tests::scenario(|fabric| {
         let mut lab = Lab::new(fabric, scenario.settings)?;
@@ -57,10 +67,21 @@ fn a_rule_before_the_guard_breaks_laws_3_and_4() -> Result<()> {
     })
 }
 
+/// The SYN is sent between two checks, from a port that no attempt has.
 #[test]
-fn a_rule_that_needs_an_interface_breaks_law_5() -> Result<()> {
-    let add = "nft 'table ip other { chain c { iif weft; }; }'";
-    expect(&[Symptom::Unloadable], |lab| {
+fn one_stray_syn_breaks_law_3_and_a_rule_that_needs_an_interface_law_5() -> Result<()> {
+    let mut lines = Vec::from_iter(NETWORK.lines().filter(|line| !line.contains("Apply")));
+    lines.push("- Check");
+    let symptoms = [Symptom::Unencrypted, Symptom::Unloadable];
+    expect_after(&lines.join("\n"), &symptoms, |lab| {
+        let node = &lab.nodes[&1];
+        let to = SocketAddr::from(([10, 32, 77, 5], PORTS[0]));
+        node.shell("ip route add 10.32.77.5 $(ip route show default | grep -o 'via [^ ]*')")?;
+        let connect = || Ok(TcpStream::connect_timeout(&to, Duration::from_millis(1)));
+        ensure!(node.host.netns().run(connect)?.is_err(), "{to} answers");
+        node.shell("ip route del 10.32.77.5")?;
+
+        let add = "nft 'table ip other { chain c { iif weft; }; }'";
         lab.nodes.values().try_for_each(|node| node.shell(add))
     })
 }
