@@ -774,7 +774,8 @@ impl Node {
         let allocator = self.peers.addresses.allocator.as_mut();
         let ipam = allocator.map(Allocator::take_changes).unwrap_or_default();
         containers.update_leases(ipam.must_save, &mut self.peers, now);
-        if std::mem::take(&mut self.peers.network.used.has_changed) {
+        let has_other_prefixes = std::mem::take(&mut self.peers.network.used.has_changed);
+        if has_other_prefixes && !self.peers.network.mesh.psk().is_open() {
             self.updates.compare_host();
             self.durability.note(now);
         }

@@ -219,8 +219,11 @@ impl DesiredKernel {
             changed.entries |= stale.is_some();
         }
 
-        let before = std::mem::replace(&mut self.local, host);
+        let mut before = std::mem::replace(&mut self.local, host);
         let after = &self.local;
+        // The used prefixes need only their own table written, so they are not compared below.
+        changed.leaks |= before.rules.leaks != after.rules.leaks;
+        before.rules.leaks.used = Arc::clone(&after.rules.leaks.used);
         if before.links.neighbours != after.links.neighbours {
             // Entries in `inherited` are kept in the kernel. Take those of local containers out, or
             // they would outlive their containers.
@@ -238,7 +241,6 @@ impl DesiredKernel {
         changed.vips |= before.rules.subnets.announcers != after.rules.subnets.announcers;
         changed.vips |= before.rules.subnets.routes != after.rules.subnets.routes;
         changed.subnets |= before.rules.subnets != after.rules.subnets;
-        changed.leaks |= before.rules.leaks != after.rules.leaks;
         changed.links |= before.needs_other_bridge(after);
         changed.settings |= Needs::of(&before.host, &before.links, &before.rules) != self.needs();
 

@@ -2,7 +2,7 @@
 
 use weft_api::{Problem, Severity};
 use weft_fastpath::{
-    Component, EntryChanges, Error, Fastpath, Fdb, Problems, Underlay, UplinkPort,
+    Component, EntryChanges, Error, Fastpath, Fdb, Problems, Underlay, UplinkPort, leak_table,
 };
 
 use super::{entries, routing, tables};
@@ -127,6 +127,10 @@ async fn write_tables(
     // While the kernel rejects the policies, VIPs must get no new backends. Only the full write
     // checks that.
     writes_all |= changed.backends && status.problems.of(Component::Policies).is_some();
+    if changed.leaks && !writes_all {
+        let table = leak_table(fastpath.bridge(), &desired.local.rules.leaks);
+        writes_all = fastpath.firewall.converge(&table).is_err();
+    }
 
     if !writes_all {
         let partial = if changed.backends {
