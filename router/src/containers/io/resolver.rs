@@ -5,9 +5,9 @@
 //! `ip netns delete` leaves the files behind, and the router may be unable to write to `/etc`. So
 //! each `weft attach` and `weft detach` removes the files of namespaces that are gone.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::thread;
 
@@ -114,7 +114,7 @@ impl ResolverFiles {
 
 /// Rewrites an `nsswitch.conf` so that DNS precedes every module that could end the lookup of a
 /// container. `resolve` is left out: it asks the host's systemd-resolved, whatever `resolv.conf`
-/// says. `myhostname` stays in front, so that the host's own name needs no server.
+/// says.
 fn with_dns(nsswitch: &str) -> String {
     let mut lines = Vec::new();
     let mut modules = vec!["files", "dns"];
@@ -131,7 +131,6 @@ fn with_dns(nsswitch: &str) -> String {
         for module in parts.flat_map(str::split_whitespace) {
             match module {
                 "files" | "dns" | "resolve" => {}
-                "myhostname" => modules.insert(1, module),
                 _ => modules.push(module),
             }
         }
@@ -164,6 +163,8 @@ impl ManagedFile {
             .truncate(true)
             .create_new(!is_ours)
             .open(&self.0)?;
+        // Every user of the namespace needs it, whatever the umask.
+        file.set_permissions(Permissions::from_mode(0o644))?;
         file.write_all(text.as_bytes())
     }
 
@@ -309,7 +310,7 @@ mod tests {
         for (line, wanted) in [
             ("", "files dns"),
             ("hosts: files resolve [!UNAVAIL=return] dns", "files dns"),
-            (" hosts :resolve myhostname # nis", "files myhostname dns"),
+            (" hosts :resolve myhostname # nis", "files dns myhostname"),
             (
                 "hosts: mdns4[ NOTFOUND=return ]ldap",
                 "files dns mdns4 ldap",
