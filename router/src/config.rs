@@ -75,9 +75,8 @@ pub struct Config {
     /// The previous IPAM range, which the administrator names to confirm that its saved allocations
     /// may be discarded. `daemon/refusal.rs` checks it.
     pub former_range: Option<Ipv4Net>,
-    /// Whether a new range may lie within a wider route of the host. That holds with the config
-    /// file of `weft init` or `weft join`, which ask the operator instead.
-    pub accepts_summary_routes: bool,
+    /// The range for which `weft init` or `weft join` was told to accept a wider route of the host.
+    pub forced_range: Option<Ipv4Net>,
     /// How container IPv6 addresses are derived from IPv4 addresses; `None` disables IPv6 for
     /// containers.
     pub ipv6: Option<Ipv6Addresses>,

@@ -328,7 +328,7 @@ fn dispatch(
         }
         Command::Launch {
             flags, check: true, ..
-        } => launch::check(&mut context, *flags, &settings),
+        } => launch::check(&mut context, *flags),
         Command::Launch {
             flags, guard: true, ..
         } => launch::guard(*flags, context.socket),

@@ -103,12 +103,20 @@ async fn check_range(config: &Config, saved: Option<Ipv4Net>) -> anyhow::Result<
     let needs = needs(config, &fastpath, config.ranges().collect());
     let overlaps = fastpath.prerequisites.overlapping_routes(&needs).await?;
     let is_accepted = |overlap: &Overlap| {
-        (overlap.is_summary && config.accepts_summary_routes)
+        (overlap.is_summary && config.forced_range == config.range)
             || config
                 .with_ipv6(saved)
                 .any(|old| old.contains(&overlap.shared))
     };
     match overlaps.iter().find(|overlap| !is_accepted(overlap)) {
+        Some(Overlap {
+            problem,
+            is_summary: true,
+            ..
+        }) if !config.managed => {
+            let advice = "`weft init` and `weft join` accept it with `--force`";
+            Err(ConfigError(format!("{}: {}; {advice}", problem.message, problem.remedy)).into())
+        }
         Some(Overlap { problem, .. }) => {
             Err(ConfigError(format!("{}: {}", problem.message, problem.remedy)).into())
         }

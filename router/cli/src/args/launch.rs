@@ -43,7 +43,7 @@ pub(crate) struct RouterFlags {
 pub(crate) struct Setup {
     #[command(flatten)]
     pub launch: Launch,
-    /// Take the range even if this host talks to it, or has a wider route
+    /// Take the range despite traffic to it, or a wider route
     #[arg(long)]
     pub force: bool,
 }

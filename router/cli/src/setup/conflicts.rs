@@ -86,7 +86,7 @@ pub(super) fn check_ranges(
             } else if let Some(route) = routes.pop() {
                 (
                     route.problem.message,
-                    "take the range out of that wider route with `--force`",
+                    "accept that wider route with `--force`",
                 )
             } else {
                 continue;
@@ -104,6 +104,15 @@ pub(super) fn check_ranges(
         bail!("{conflict}: {advice}, or {override_advice}; this host is unchanged");
     }
     Ok(())
+}
+
+/// Whether the host has a route that is wider than one of the ranges.
+pub(super) fn has_summary_route(config: &Config) -> Result<bool> {
+    let mut routes = Vec::new();
+    for range in config.ranges() {
+        routes.extend(daemon::overlapping_routes(config, range)?);
+    }
+    Ok(routes.iter().any(|route| route.is_summary))
 }
 
 fn free_range(config: &Config) -> Result<Option<IpNet>> {
