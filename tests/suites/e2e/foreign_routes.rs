@@ -75,7 +75,9 @@ fn a_foreign_route_takes_no_packet_out_of_the_overlay() -> Result<()> {
         let divert = format!(
             "set -e; ip route replace 10.37.0.0/16 via 192.0.2.3; ip route add {db6} via fd99::3
             nft 'table ip services {{
-                chain in {{ type nat hook prerouting priority -100; ip daddr {SERVICE} dnat {db}; }}
+                chain in {{ type nat hook prerouting priority -100
+                    ip daddr {SERVICE} dnat {db}; ip daddr 10.96.0.11 dnat 10.37.2.1
+                }}
             }}'"
         );
         host.shell(&divert)?;
@@ -92,6 +94,8 @@ fn a_foreign_route_takes_no_packet_out_of_the_overlay() -> Result<()> {
             }
             anyhow::Ok(())
         };
+        let translated = format!("ip netns exec app {}", send("translated", "10.96.0.11"));
+        expect_only("translated", &socket, host, &translated)?;
         expect_no_leak("running")?;
 
         // A virtual machine on the LAN chooses its own routes.
