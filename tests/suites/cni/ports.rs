@@ -314,6 +314,120 @@ fn a_client_that_keeps_sending_gets_through_after_reloads_and_restarts() -> Resu
     })
 }
 
+/// Returns the mark of each conntrack entry from this UDP port.
+fn marks(host: &Netns, client: &UdpSocket) -> Result<Vec<String>> {
+    let port = client.local_addr()?.port().to_string();
+    let mut list = Command::new("conntrack");
+    list.args(["-L", "-p", "udp", "--sport", &port]);
+    let entries = host.execute(&mut list, "", SOON)?.success("conntrack")?;
+    let words = entries.split_whitespace();
+    Ok(words
+        .filter_map(|word| Some(word.strip_prefix("mark=")?.to_owned()))
+        .collect())
+}
+
+/// The kernel is the model: an old flow must move if and only if a new one reaches the pod.
+#[test]
+fn a_new_port_takes_over_exactly_the_flows_that_it_covers() -> Result<()> {
+    const FORMER_OWNER: &str = "table inet former { chain out { type nat hook output priority \
+                                -100; udp dport 500-599 redirect to :9; }; }\n";
+    const MAPPED: [&str; 6] = ["", "0.0.0.0", "::", "10.99.0.1", "fd99::1", "127.0.0.53"];
+    const DIALLED: [&str; 7] = [
+        "10.99.0.1",
+        "10.99.0.2",
+        "10.99.0.77",
+        "127.0.0.1",
+        "127.0.0.53",
+        "fd99::1",
+        "::1",
+    ];
+    scenario(|fabric| {
+        let node = Node::new(fabric)?;
+        let host = node.host.netns();
+        host.ip("addr add 10.99.0.77/24 dev eth0")?;
+        let _first = node.pod("first", &[port("udp", 600)])?;
+        kernel::nft(host, FORMER_OWNER)?;
+        shell(host, "sysctl net.netfilter.nf_conntrack_udp_timeout=600")?;
+        let former = udp(host, "[::]:9")?;
+        let steady = udp(host, "[::]:7")?;
+        let mut ports = Vec::new();
+        let mut destinations = Vec::new();
+        for (number, mapped) in (500..).zip(MAPPED) {
+            ports.push(port_at(mapped, "udp", number));
+            for address in DIALLED {
+                let to = SocketAddr::new(address.parse()?, number);
+                until_true(&to.to_string(), SOON, || arrives(&steady, to, &former))?;
+                destinations.push(to);
+            }
+        }
+        shell(host, "nft delete table inet former")?;
+
+        let web = node.pod("web", &ports)?;
+        let fresh = udp(host, "[::]:8")?;
+        until_true("the pod has IPv6", SOON, || {
+            arrives(&fresh, "[fd99::1]:500".parse()?, &web.udp)
+        })?;
+        for to in destinations {
+            until_true(
+                &format!("the flow to {to} has the right server"),
+                SOON,
+                || {
+                    let is_covered = arrives(&fresh, to, &web.udp)?;
+                    arrives(&steady, to, if is_covered { &web.udp } else { &former })
+                },
+            )?;
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn flows_to_a_pod_a_vip_and_a_service_outlive_new_ports_and_a_restart() -> Result<()> {
+    const SERVICE: &str = "table ip service { chain in { type nat hook prerouting priority -100; \
+                           udp sport 8 redirect to :9; }; }\n";
+    // An entry that is created again has lost its mark.
+    const MARK: &str = "conntrack -U -p udp --dport 514 --mark 5 --timeout 600";
+    scenario(|fabric| {
+        let mut node = Node::new(fabric)?;
+        let client = udp(node.outside.netns(), "0.0.0.0:7")?;
+        let mut backend = fabric.container("backend")?;
+        let server = udp(backend.netns(), "[::]:80")?;
+        node.host
+            .attach_with(&mut backend, &["--name", "backend"])?;
+        node.host
+            .expect(&["publish", "10.99.0.50:514/udp", "backend:80"])?;
+        let vip = "10.99.0.50:514".parse()?;
+        until_true("the VIP works", SOON, || arrives(&client, vip, &server))?;
+        shell(node.host.netns(), MARK)?;
+        let web = node.pod("web", &[port("udp", 514)])?;
+        ensure!(marks(node.host.netns(), &client)? == ["5"]);
+
+        kernel::nft(node.host.netns(), SERVICE)?;
+        let service = udp(node.host.netns(), "0.0.0.0:9")?;
+        let of_service = udp(node.outside.netns(), "0.0.0.0:8")?;
+        let of_pod = udp(node.outside.netns(), "0.0.0.0:9")?;
+        until_true("the port and the service work", SOON, || {
+            Ok(arrives(&of_pod, node.at(514), &web.udp)?
+                && arrives(&of_service, node.at(514), &service)?)
+        })?;
+        shell(node.host.netns(), MARK)?;
+        let _second = node.pod("second", &[port("udp", 515)])?;
+        node.host.kill()?;
+        launch(&mut node.host)?;
+        let _third = node.pod("third", &[port("udp", 516)])?;
+        for client in [&client, &of_service, &of_pod] {
+            ensure!(marks(node.host.netns(), client)? == ["5"], "{client:?}");
+        }
+
+        node.host.kill()?;
+        shell(node.host.netns(), "nft delete table inet weftports-weft")?;
+        launch(&mut node.host)?;
+        let _fourth = node.pod("fourth", &[port("udp", 517)])?;
+        ensure!(marks(node.host.netns(), &of_pod)? == ["5"]);
+        Ok(())
+    })
+}
+
 /// A new host writes its NAT rules before its bridge has an address.
 #[test]
 fn a_packet_for_a_published_port_or_a_vip_never_takes_the_default_route() -> Result<()> {

@@ -32,7 +32,8 @@ const HOST_PORT_ADVICE: &str = "\
 
 const STALE_PORT_ADVICE: &str = "\
     The pod answers at its own address, so another DNAT rule may take the port. If the node has \
-    had another network, run 'iptables -t nat -F CNI-HOSTPORT-DNAT' there, or reboot it.";
+    had another network, run 'iptables -t nat -F CNI-HOSTPORT-DNAT' there and delete the pod, or \
+    reboot the node.";
 
 const DNS_ADVICE: &str = "\
     Check that the cluster DNS pods run ('kubectl -n kube-system get pods -l k8s-app=kube-dns'), \

@@ -133,8 +133,9 @@ impl ConntrackCleaner {
         } else {
             BTreeSet::new()
         };
+        let vips = rules.vips.closed.clone();
         let is_stale = move |flow: &Flow| {
-            if stale.contains(flow, &host) {
+            if stale.contains(flow, &host, &vips) {
                 return true;
             }
             if let Some((before, now)) = &vip_change
