@@ -4,7 +4,7 @@
 //! the first node to patch a service's status wins. If two services still end up with the same VIP,
 //! the older one keeps it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::str::FromStr;
 
@@ -130,6 +130,21 @@ pub struct Service {
     pub recorded: Assignment,
 }
 
+impl Service {
+    /// Returns the first requested address of a family, or why the request is malformed.
+    fn request(&self, family: Family) -> Result<Option<IpAddr>, String> {
+        for text in list_items(&self.requested) {
+            let address = text
+                .parse()
+                .map_err(|_| format!("'{text:.60}' is not an IP address"))?;
+            if Family::of(address) == family {
+                return Ok(Some(address));
+            }
+        }
+        Ok(None)
+    }
+}
+
 /// Decides which service has which addresses.
 #[derive(Debug)]
 pub struct Assigner {
@@ -162,9 +177,13 @@ impl Assigner {
 
         // Of the services that have the same VIP, another load balancer's wins, then the oldest.
         let mut owners = BTreeMap::new();
+        let mut requested = BTreeSet::new();
         for (name, service) in others.iter().chain(&ours) {
             for address in &service.recorded.addresses {
                 owners.entry(*address).or_insert(*name);
+            }
+            for family in &service.families {
+                requested.extend(service.request(*family).unwrap_or_default());
             }
         }
 
@@ -173,7 +192,7 @@ impl Assigner {
             let mut addresses = Vec::new();
             let mut problems = Vec::new();
             for family in &service.families {
-                match self.choose(name, service, *family, &owners) {
+                match self.choose(name, service, *family, &owners, &requested) {
                     Ok(address) => addresses.push(address),
                     Err(problem) => problems.push(problem),
                 }
@@ -188,22 +207,17 @@ impl Assigner {
     }
 
     /// Chooses a VIP for a service: the requested address, else its current address, else the first
-    /// free one.
+    /// free one that no service has `requested`.
     fn choose(
         &self,
         name: &str,
         service: &Service,
         family: Family,
         owners: &BTreeMap<IpAddr, &str>,
+        requested: &BTreeSet<IpAddr>,
     ) -> Result<IpAddr, String> {
         let is_free = |address: &IpAddr| owners.get(address).is_none_or(|owner| *owner == name);
-        for text in list_items(&service.requested) {
-            let address: IpAddr = text
-                .parse()
-                .map_err(|_| format!("'{text:.60}' is not an IP address"))?;
-            if Family::of(address) != family {
-                continue;
-            }
+        if let Some(address) = service.request(family)? {
             if !self.pool.0.contains(&address) {
                 return Err(format!(
                     "{address} is not in WEFT_SERVICE_POOL of the ConfigMap weft"
@@ -221,8 +235,9 @@ impl Assigner {
             .addresses
             .iter()
             .filter(|address| self.pool.0.contains(address));
+        let unrequested = self.pool.0.iter().filter(|one| !requested.contains(*one));
         let found = kept
-            .chain(&self.pool.0)
+            .chain(unrequested)
             .find(|address| Family::of(**address) == family && is_free(address));
         let version = match family {
             Family::Ipv4 => "IPv4",
@@ -320,6 +335,35 @@ mod tests {
                 outside,
                 "e []'x' is not an IP address"
             ]
+        );
+    }
+
+    #[test]
+    fn pending_services_of_any_age_get_what_they_request_and_the_others_get_the_rest() {
+        let requests = ["", "192.0.2.1", "192.0.2.2", "192.0.2.7"];
+        for draw in 0..256 {
+            let drawn = [0, 2, 4, 6].map(|shift| requests[(draw >> shift) % 4]);
+            let lines = assign(false, &drawn.map(|request| service(1, request, &[])));
+            let mut indifferent = (0..4).filter(|at| drawn[*at].is_empty());
+            for address in &requests[1..] {
+                let requester = drawn.iter().position(|request| request == address);
+                let assigned = format!("[{address}]");
+                let owner = lines.iter().position(|line| line.contains(&assigned));
+                assert_eq!(owner, requester.or_else(|| indifferent.next()), "{drawn:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_service_reserves_only_one_address_of_each_of_its_families() {
+        let dual = Service {
+            families: vec![Family::Ipv4, Family::Ipv6],
+            ..service(1, "", &[])
+        };
+        let greedy = service(2, "2001:db8::, 192.0.2.1, 192.0.2.2, 192.0.2.7", &[]);
+        assert_eq!(
+            assign(false, &[dual, greedy]),
+            ["a [192.0.2.2, 2001:db8::]", "b [192.0.2.1]"]
         );
     }
 
