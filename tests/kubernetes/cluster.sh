@@ -20,8 +20,8 @@
 #                                    $WEFT_KUBERNETES/now/log
 #
 # Settings for `up`:
-#   LIKE=kubeadm|flannel|k3s|rke2|microk8s   whose address ranges and directories it has; `flannel`
-#                                            is kubeadm with a range for pods
+#   LIKE=kubeadm|k3s|rke2|microk8s           whose address ranges and directories it has
+#   LIKE=flannel|weave                       kubeadm, with that network's range for pods
 #   PROXY=iptables|nftables                  the mode of kube-proxy
 #   API=1.31                                 the API server behaves like this older version
 #   DUAL_STACK=1                             pods, services and nodes have IPv6 as well
@@ -60,6 +60,7 @@ settings() {
   case ${LIKE:-kubeadm} in
     kubeadm) ;;
     flannel) PODS=10.244.0.0/16 ;;
+    weave) PODS=10.32.0.0/12 ;;
     k3s | rke2)
       SERVICES=10.43.0 SERVICE_BITS=16 PODS=10.42.0.0/16 RUNTIME=/run/k3s/containerd/containerd.sock
       ;;&
@@ -70,7 +71,7 @@ settings() {
         RUNTIME=/var/snap/microk8s/common/run/containerd.sock
       CNI_BIN=/var/snap/microk8s/current/opt/cni/bin \
         CNI_CONF=/var/snap/microk8s/current/args/cni-network ;;
-    *) fail "LIKE is kubeadm, flannel, k3s, rke2 or microk8s" ;;
+    *) fail "LIKE is kubeadm, flannel, weave, k3s, rke2 or microk8s" ;;
   esac
   local name
   for name in SERVICES SERVICE_BITS PODS CNI_{BIN,CONF,OWNER} RUNTIME PROXY API DUAL_STACK; do
@@ -335,8 +336,8 @@ guest() { # NODE
   tail -n +1 -f "$S/log/$1"-*
 }
 
-proxy() { # NODE
-  spawn "$1" kube-proxy "$B/kube-proxy" --config="$C/proxy.yaml" --hostname-override="$1"
+proxy() { # NODE [CONFIG]
+  spawn "$1" kube-proxy "$B/kube-proxy" --config="${2:-$C/proxy.yaml}" --hostname-override="$1"
 }
 
 apiserver() {

@@ -183,7 +183,7 @@ up() { # NODE...: the cluster of this mode, without a network
     dual) settings=(DUAL_STACK=1) ;;
     k3s | flannel) settings=("LIKE=$mode") ;;
     rke2) settings=(LIKE=rke2 "PROXY=${PROXY:-nftables}" CNI_OWNER=997) ;;
-    weave) settings=(CNI_OWNER=997) ;;
+    weave) settings=(LIKE=weave CNI_OWNER=997) ;;
     helm | ipvs) settings=(LIKE=k3s) ;;
     microk8s) settings=(LIKE=microk8s API=1.31) ;;
   esac

@@ -92,7 +92,10 @@ impl Networks {
             Code::OutsideClusterCidr,
             range,
             text,
-            format!("set clusterCIDR of kube-proxy to {range}, and restart kube-proxy"),
+            format!(
+                "set clusterCIDR of kube-proxy to {range}, and restart kube-proxy; while pods \
+                 still use {proxy}, widen it instead, as docs/migrate-from-flannel.md shows"
+            ),
         ))
     }
 

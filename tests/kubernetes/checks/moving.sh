@@ -1,6 +1,7 @@
 # The migration guides for Flannel and Weave, on two nodes, under a policy and with requests
 # running. Every command runs once. After each, all pods must reach each other and a service, by
-# address and by name, so that a reader can stop at any step.
+# address and by name, and pods on both nodes a `Local` LoadBalancer, so that a reader can stop at
+# any step.
 
 old_daemonset() { # NAMESPACE NAME COMMAND
   cat <<YAML
@@ -82,15 +83,55 @@ spec:
       terminationGracePeriodSeconds: 1
       # Nothing listens on the second port.
       containers: [{name: server, image: "local/tools:1",
-        ports: [{containerPort: 8080, hostPort: 80}, {containerPort: 8443, hostPort: 443}]}]
+        command: [bash, -c, "nc -dukl 5514 >>/tmp/syslog & exec serve"],
+        ports: [{containerPort: 8080, hostPort: 80}, {containerPort: 8443, hostPort: 443},
+          {containerPort: 5514, hostPort: 514, protocol: UDP}]}]
+---
+{apiVersion: v1, kind: Service, metadata: {name: portal, namespace: kube-system},
+  spec: {type: LoadBalancer, externalTrafficPolicy: Local, selector: {name: portal},
+    ports: [{port: 8080}]}}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: portal, namespace: kube-system}
+spec:
+  selector: {matchLabels: {name: portal}}
+  template:
+    metadata: {labels: {name: portal}}
+    spec:
+      terminationGracePeriodSeconds: 0
+      containers: [{name: server, image: "local/tools:1"}]
 YAML
 }
+
+surroundings() { # kubeadm's ConfigMap, another load balancer's address, and a sender of syslog
+  ours create configmap kube-proxy --from-file=config.conf="$K/now/etc/proxy.yaml" &&
+    ours patch service portal --subresource=status \
+      -p "status: {loadBalancer: {ingress: [{ip: $LAN.60}]}}" &&
+    cluster spawn outside syslog python3 -c '
+import socket, sys, time
+udp = socket.socket(type=socket.SOCK_DGRAM)
+for _ in range(36000):
+    for node in sys.argv[1:]:
+        udp.sendto(b"line", (node, 514))
+    time.sleep(0.2)' "$LAN.11" "$LAN.12"
+}
+
+ingress_on() { ours get pods -l name=ingress --field-selector "spec.nodeName=$1" -o name | grep .; }
 
 host_ports_answer() {
   local node name
   for node in 1 2; do
-    name=$(ours get pods -l name=ingress --field-selector spec.nodeName=node$node -o name) &&
-      [ -n "$name" ] && answers "$LAN.1$node/hostname" "${name#pod/}" || return 1
+    name=$(ingress_on node$node) && answers "$LAN.1$node/hostname" "${name#pod/}" &&
+      ours exec "$name" -- sh -c ': >/tmp/syslog; sleep 0.5; test -s /tmp/syslog' || return 1
+  done
+}
+
+portal_answers() { # it has one pod, so one of the two clients has no backend on its node
+  local names name
+  names=$(ours get pods -l name=ingress -o name) && [ "$(wc -l <<<"$names")" = 2 ] || return 1
+  for name in $names; do
+    ours exec "$name" -- curl -fsS -m 3 -o /dev/null "http://$LAN.60:8080/hostname" || return 1
   done
 }
 
@@ -109,10 +150,11 @@ all_talk() { # the service is asked several times, because each connection gets 
       'for to; do curl -fsS -m 3 -o /dev/null "http://$to/hostname" || exit 1; done' \
       - web{,,,,,} $(sed 's/.* //; s/$/:8080/' <<<"$pods") || return 1
   done
+  portal_answers
 }
 
 is_mixed() { # does one of the pods have the old network, and one Weft?
-  [ "$(web_pods | awk -F '[ .]' '{ print $2, int($3 / 16) }' | sort -u | wc -l)" = 2 ]
+  [[ $(web_pods | grep -cF " ${PODS%0.0/*}") = [12] ]]
 }
 
 mix() { # a drain has moved all pods to the old node. One of them now goes to the new one
@@ -132,26 +174,39 @@ typed() { # LINE
   [[ $1 != *" drain "* && $1 != *" rollout status "* ]] || set -- "$1 --timeout=${TIMEOUT}s"
   case $1 in
     '$ weft connectivity-test') own_test ;;
+    *'restart daemonset kube-proxy') restart_proxy node1 && restart_proxy node2 ;;
+    *'status daemonset kube-proxy'*) ;; # `restart_proxy` has waited
     '$ '*) (weft() { "$programs/weft" "$@"; } && cd "$K/now/reader" && eval "${1#'$ '}") ;;
     'each # '*) for node in $(nodes); do on "$node" sh -c "${1#*# }" || return 1; done ;;
     *) on "${1%% #*}" sh -c "${1#*# }" ;;
   esac
 }
 
-clear_cluster_cidr() { # of kube-proxy, as the guide says
-  local node
-  soon problem node1 outside-cluster-cidr || return 1
-  sed 's|^clusterCIDR: .*|clusterCIDR: ""|' "$K/now/etc/proxy.yaml" >"$K/now/proxy.yaml"
-  for node in $(nodes); do cluster signal "$node" kube-proxy KILL; done
-  mv "$K/now/proxy.yaml" "$K/now/etc/"
-  for node in $(nodes); do cluster proxy "$node"; done
+restart_proxy() { # NODE [CLUSTER-CIDR]: from the ConfigMap, and waits for its rules
+  local config=$K/now/etc/proxy-$1.yaml
+  cluster signal "$1" kube-proxy KILL &&
+    ours get configmap kube-proxy -o 'jsonpath={.data.config\.conf}' |
+    sed "${2:+/clusterCIDR/s|\".*\"|\"$2\"|}" >"$config" && cluster proxy "$1" "$config" &&
+    soon has_cluster_cidr "$1" "$(sed -n 's/^clusterCIDR: "\(.*\)"/\1/p' "$config")"
+}
+
+has_cluster_cidr() { # NODE CIDR
+  says "-s $2 -m comment --comment \"pod traffic" on "$1" iptables-save -t nat
+}
+
+new_range() { jq -er .ipam.range <<<"$(local_status node1)"; }
+
+cidr_by_node() { # the guide's alternative to a wider CIDR, while only node1 has switched
+  restart_proxy node1 "$(new_range)" && restart_proxy node2 "$PODS" && soon all_talk &&
+    restart_proxy node1 && restart_proxy node2
 }
 
 reports_old_network() { # no node has switched yet
   local node name
   read -r node name < <(kubectl get pods -l name=web \
     -o 'jsonpath={.items[0].spec.nodeName} {.items[0].metadata.name}{"\n"}')
-  soon problem "$node" cni-config-shadowed && soon problem "$node" pod-on-other-network &&
+  soon problem "$node" outside-cluster-cidr &&
+    soon problem "$node" cni-config-shadowed && soon problem "$node" pod-on-other-network &&
     soon says "no verdict" weft "$node" policy test "default/$name" "default/$name" 8080
 }
 
@@ -174,7 +229,7 @@ there_and_back() { # LINE...
     ! connectivity_test >"$K/now/early" 2>&1 &&
     grep "on another network" "$K/now/early" && soon has_no_test_pod && follow "${back[@]}" &&
     soon host_ports_answer && soon problem node1 cni-config-shadowed &&
-    follow "$@" && soon host_ports_answer && mix
+    follow "$@" && soon host_ports_answer && mix && cidr_by_node
 }
 
 # These lines switch node2. The reader skips the flush, until the check names the dead host port.
@@ -182,6 +237,7 @@ late_flush() { # LINE...
   local line flush=()
   for line; do
     if [[ $line = *CNI-HOSTPORT* ]]; then flush+=("$line"); else follow "$line" || return 1; fi
+    [[ $line != *"delete pods"* ]] || flush+=("$line")
   done
   ours rollout status --timeout="${TIMEOUT}s" daemonset/ingress &&
     ! connectivity_test >"$K/now/early" 2>&1 &&
@@ -198,14 +254,15 @@ requests() { # [forget]
 
 move() { # NETWORK PAGE HEADING
   local at lines attached name all failures
-  old_network "$1" && soon all_talk && soon host_ports_answer && ready pod -l name=client ||
-    return 1
+  old_network "$1" && surroundings && soon all_talk && soon host_ports_answer &&
+    ready pod -l name=client || return 1
   requests forget >/dev/null 2>&1
   mapfile -t lines < <(steps "$2" "$3")
   for ((at = 0; at < ${#lines[@]}; at++)); do
     case ${lines[at]} in
+      *"clusterCIDR/s|$PODS|"*) reports_old_network && follow "${lines[at]}" ;;
       *"table ip migration"*)
-        reports_old_network && { [ -z "$PODS" ] || clear_cluster_cidr; } && follow "${lines[at]}"
+        follow "${lines[at]}" && soon lacks_problem node1 outside-cluster-cidr
         ;;
       *"drain node1"*) there_and_back "${lines[@]:at:6}" && at=$((at + 5)) ;;
       *"drain node2"*) late_flush "${lines[@]:at:6}" && at=$((at + 5)) ;;
@@ -219,6 +276,7 @@ move() { # NETWORK PAGE HEADING
       .metadata.name'); do
     grep -q "$name" <<<"$attached" || { echo "$name has not moved"; return 1; }
   done
+  has_cluster_cidr node1 "$(new_range)" || return 1
   on node1 cmp - "$CNI_BIN/loopback" </usr/lib/cni/loopback || return 1
   read -r all failures < <(requests | awk '$1 { failed++ } END { print NR, failed + 0 }')
   echo "= ${#lines[@]} commands; $failures of $all requests failed"
