@@ -9,10 +9,11 @@ use crate::status::counters::on_demand;
 use crate::status::io::http::metrics::encode;
 
 /// A line has the name, the type and the labels of a metric.
-const GOLDEN: [&str; 3] = [
+const GOLDEN: [&str; 4] = [
     include_str!("../../../../tests/golden/0.1/metrics/router.txt"),
     include_str!("../../../../tests/golden/0.1/metrics/crashes.txt"),
     include_str!("../../../../tests/golden/0.1/metrics/realtime.txt"),
+    include_str!("../../../../tests/golden/0.1/metrics/incarnation.txt"),
 ];
 const RESPONSES: &str = include_str!("../../../../tests/golden/0.1/api/responses.jsonl");
 

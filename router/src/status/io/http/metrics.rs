@@ -194,6 +194,11 @@ fn gauges(snapshot: &Metrics) -> Vec<Gauge> {
             vec![(labels(router), 1.0)],
         ),
         (
+            "incarnation",
+            "Rises with each start of the router",
+            plain(number(status.peer.incarnation)),
+        ),
+        (
             "ready",
             "1 if the router can attach containers",
             plain(flag(status.ready)),
