@@ -4,8 +4,28 @@
 groups:
   - name: weft
     rules:
+      # A target that no router misses has not joined yet, was removed, or only cannot be scraped.
+      - record: weft:router_down
+        expr: up{job="weft"} == 0 unless on (job) max by (job) (weft_peers{reachable="false"}) == 0
+
+      # A router has gone down within the hour, so its possible consequences do not page yet. One
+      # that comes and goes does not count, because it may never page itself.
+      - record: weft:recent_failure
+        expr: count by (job) (weft:router_down and 0 < changes(up{job="weft"}[1h]) <= 3)
+
+      # The routers that miss no more peers than are down.
+      - record: weft:misses_only_down_peers
+        expr: 0 < weft_peers{reachable="false"} <= on (job) group_left count by (job) (weft:router_down)
+
+      # How often routers have restarted, appeared or disappeared in 15 minutes.
+      - record: weft:router_changes
+        expr: >-
+          sum by (job) (
+            changes(weft_incarnation[15m]) + 1 unless (weft_incarnation and weft_incarnation offset 15m)
+            or changes(weft_incarnation[15m]))
+
       - alert: WeftRouterDown
-        expr: up{job="weft"} == 0
+        expr: weft:router_down
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -14,20 +34,46 @@ groups:
             Containers on this host keep their network, but none can start, and encrypted frames stop. Read the router's log
             (`kubectl -n kube-system logs POD -c weft`, or `journalctl -u weft`) and start it again.
 
+      - alert: WeftScrapeFailing
+        expr: up{job="weft"} == 0 unless weft:router_down
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot be scraped, but no router misses it"
+          description: Check that its router has started, and its metrics port. If the host was removed, delete the target.
+
+      - alert: WeftRouterRestarting
+        expr: changes(weft_incarnation[15m]) > 4
+        labels: {severity: warning}
+        annotations:
+          summary: The router on {{ $labels.instance }} has restarted {{ $value }} times in 15 minutes
+          description: Read the router's log, and look for OOM kills in the kernel's.
+
       - alert: WeftError
-        # Every error of `weft status`: a stopped Docker plugin, a VIP without an owner, a split
-        # cluster, and so on.
-        expr: weft_problems{severity="error"} > 0
+        # The errors of one host. Those that all hosts report together have alerts of their own.
+        expr: >-
+          weft_problems{severity="error", code!~"(peer|site|target)-unreachable|vip-.*|range-full"} > 0
+          unless (weft_problems{code=~"kubernetes-stale|datapath-failed"} and on (job) weft:recent_failure)
         for: 2m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} reports the error {{ $labels.code }}"
           description: "`weft status` on that host shows what is wrong and what to do."
 
+      - alert: WeftClusterError
+        expr: >-
+          count by (job, code) (weft_problems{severity="error", code=~"vip-.*|range-full"} > 0)
+          unless on (job) weft:recent_failure
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} hosts report the error {{ $labels.code }}"
+          description: "`weft status` shows what is wrong and what to do."
+
       - alert: WeftVipWithoutBackend
         # Names the service, and fires only if no host reaches a backend.
-        expr: max by (job, vip, port, protocol, to) (weft_vip_backends) == 0
-        for: 1m
+        expr: max by (job, vip, port, protocol, to) (weft_vip_backends) == 0 unless on (job) weft:recent_failure
+        for: 2m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.vip }} port {{ $labels.port }} has no backend ({{ $labels.to }})"
@@ -44,18 +90,20 @@ groups:
             cannot be set up.
 
       - alert: WeftPeersUnreachable
-        expr: weft_peers{reachable="false"} > 0
-        for: 10m
+        expr: max by (job) (min_over_time(weft_peers{reachable="false"}[2m])) > 0
+        for: 8m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} cannot reach {{ $value }} other hosts"
+          summary: "{{ $value }} hosts are unreachable for at least one router"
           description: >-
             `weft status` names them and says what to do. Check the network between the hosts: TCP 6783, UDP 6783 and 6784.
             An unreachable host may still be running and allocating its addresses.
 
       - alert: WeftSiteUnreachable
-        expr: min by (job, site) (weft_site_reachable) == 0
-        for: 1m
+        expr: >-
+          min by (job, site) (weft_site_reachable unless on (job, instance) weft:misses_only_down_peers) == 0
+          unless on (job) weft:recent_failure
+        for: 2m
         labels: {severity: critical}
         annotations:
           summary: The link to site {{ $labels.site }} is down
@@ -74,19 +122,41 @@ groups:
             link, if there is one.
 
       - alert: WeftIsolated
-        expr: weft_last_contact_age_seconds > 60
+        expr: >-
+          weft_last_contact_age_seconds > 60
+          unless on (job, instance) weft:misses_only_down_peers
+          unless on (job) weft:recent_failure
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} has had no contact with any peer for {{ $value | humanizeDuration }}"
           description: Check the network of this host. Its containers still reach each other, and it rejoins automatically.
 
+      - alert: WeftPartition
+        expr: >-
+          count by (job) (
+            min_over_time(weft_peers{reachable="false"}[2m]) > 0
+            and on (job, instance) weft_problems{severity="error", code=~"(peer|site)-unreachable"} > 0
+            unless on (job, instance) weft:misses_only_down_peers)
+          unless on (job) (weft:recent_failure or ALERTS{alertname=~"WeftIsolated|WeftSiteUnreachable"})
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} routers cannot reach hosts that still run, or that are not scraped"
+          description: "`weft status` names those hosts. Check the network to them: TCP 6783, UDP 6783 and 6784."
+
       - alert: WeftSessionsUnstable
-        expr: increase(weft_gossip_sessions_lost_total[15m]) > 5
+        # A router that restarts or leaves costs each peer one session. The factor allows for the
+        # extrapolation of `increase`. Without `weft_incarnation`, only timeouts count.
+        expr: >-
+          (max by (job) (increase(weft_gossip_sessions_lost_total[15m])) - 1.2 * weft:router_changes
+          or max by (job) (increase(weft_gossip_session_timeouts_total[15m]))) > 5
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has lost {{ $value | humanize }} gossip sessions in 15 minutes"
+          summary: >-
+            Gossip sessions keep ending, most often on
+            {{ range query "topk(1, increase(weft_gossip_sessions_lost_total[15m]))" }}{{ .Labels.instance }}{{ end }}
           description: >-
             The log of the router has a line "session lost" with the reason for each. Look for packet loss, for hosts that
             restart, and for CPU saturation.
@@ -132,7 +202,10 @@ groups:
           description: "`weft status ipam` lists the owners. Start the routers that are missing from `weft status peers`."
 
       - alert: WeftPodsFailToStart
-        expr: increase(weft_cni_call_failures_total{verb="add"}[10m]) > 3
+        # The second condition leaves out a single burst, as on a node that has just started.
+        expr: >-
+          increase(weft_cni_call_failures_total{verb="add"}[10m]) > 3
+          and increase(weft_cni_call_failures_total{verb="add"}[3m]) > 0
         for: 5m
         labels: {severity: critical}
         annotations:
@@ -167,8 +240,8 @@ groups:
         expr: >-
           sum by (instance, reason) (rate(weft_dropped_frames_total{
             reason!~"congestion|link-local|malformed|bad-source",
-            reason!~"policy-.*"}[10m])) > 10
-        for: 10m
+            reason!~"policy-.*"}[5m])) > 10
+        for: 15m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} drops {{ $value | humanize }} frames a second ({{ $labels.reason }})"
@@ -188,9 +261,23 @@ groups:
             The cluster is split, or frames are unencrypted. Give all routers the same secret; `weft_encryption == 0`
             names those without one.
 
+      - alert: WeftClusterWarning
+        # What all hosts report about one that is missing, or has not started yet.
+        expr: >-
+          count by (job, code) (
+            weft_problems{code="target-unreachable"} > 0 or weft_problems{severity="warning",
+              code=~"route-unreachable|no-admin|addresses-stranded|policies-stale"} > 0)
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} hosts report {{ $labels.code }}"
+          description: "`weft status` on those hosts shows what is wrong and what to do."
+
       - alert: WeftWarnings
         # Running without a secret is a deliberate choice, so that warning is left out.
-        expr: weft_problems{severity="warning", code!="no-secret"} > 0
+        expr: >-
+          weft_problems{severity="warning", code!="no-secret",
+            code!~"peer-unreachable|route-unreachable|no-admin|addresses-stranded|policies-stale"} > 0
         for: 10m
         labels: {severity: warning}
         annotations:
