@@ -51,15 +51,15 @@ help-all:
 
 ## the README's story, on three hosts on this machine
 demo: setup-demo demos
-	@tests/scripts/as-root.sh $(TARGET)/debug/hosts
+	@tests/scripts/as-root.sh "$(TARGET)/debug/hosts"
 
 ## those hosts, left running, with a shell on each and a live map
 playground: setup-demo demos
-	@tests/scripts/as-root.sh --keep-network $(TARGET)/debug/playground
+	@tests/scripts/as-root.sh --keep-network "$(TARGET)/debug/playground"
 
 ## two data centres on this machine, joined by gateways through NAT
 demo-sites: setup-demo-sites demos
-	@tests/scripts/as-root.sh $(TARGET)/debug/datacenters
+	@tests/scripts/as-root.sh "$(TARGET)/debug/datacenters"
 
 demos:
 	@$(PROGRESS) "Compiling, which takes a few minutes the first time" \
@@ -88,15 +88,16 @@ test: setup-test
 	@$(PROGRESS) "Compiling the tests" \
 	  $(CARGO) test $(PLAIN) --no-run --lib --bins $(addprefix --test=,$(QUICK_ON_HOSTS))
 	@$(CARGO) build --quiet $(PLAIN) --example counter
-	@tests/scripts/total.sh $(TARGET) $(MAKE) $(IN_PARALLEL) quick-others quick-on-hosts
+	@tests/scripts/total.sh "$(TARGET)" $(MAKE) $(IN_PARALLEL) quick-others quick-on-hosts
 
 ## tier 2, before a merge: also every real-host test and the long simulations
 test-all: setup-test-all test
 	@$(MAKE) --no-print-directory tested
 	@$(MAKE) $(IN_PARALLEL) slow-on-hosts slow-others
 
-### for root: `make test` as an ordinary user, with the same build
-test-without-root:
+### for root: `make test` and the start of a demo as an ordinary user, with the same build
+test-without-root: demos
+	@tests/scripts/demo-elsewhere.sh "$(TARGET)/debug"
 	@WEFT_RUN_ALL= tests/scripts/without-root.sh $(MAKE) --no-print-directory test
 
 NIGHTLY := test-timed e2e-internet e2e-chaos e2e-networks e2e-networks-kernel e2e-underlays \

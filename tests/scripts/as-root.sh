@@ -21,11 +21,19 @@ if [ "${WEFT_SUDO:-}" != no ] && sudo -n unshare --net --mount true </dev/null &
   IFS=,
   exec sudo -n --preserve-env="${variables[*]}" env "PATH=$PATH" "$@"
 fi
-# A /run of our own: namespaces are named under /run/netns, which belongs to the real root.
+# A /run of our own: namespaces are named under /run/netns, which belongs to the real root. The
+# clone and the command stay visible if they are under /run, as on a disk in /run/media.
 if unshare --map-root-user --net --mount mount -t tmpfs tmpfs /run 2>/dev/null; then
   [ -z "$keeps_network" ] || exec unshare --map-root-user "$@"
   exec unshare --map-root-user --net --mount sh -ec '
+    kept=$(realpath -m . "$1" | sed -n "s|^/run/\([^/]*\).*|\1|p" | uniq)
+    exec 9</run
     mount -t tmpfs -o mode=755 tmpfs /run
+    echo "$kept" | while read -r name && [ -n "$name" ]; do
+      mkdir "/run/$name"
+      mount --no-canonicalize --rbind "/proc/self/fd/9/$name" "/run/$name"
+    done
+    exec 9<&-
     if command -v ip >/dev/null; then ip link set lo up; fi
     exec "$@"' sh "$@"
 fi

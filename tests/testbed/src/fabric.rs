@@ -15,6 +15,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::net::Ipv4Addr;
+use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicU8, AtomicU32, Ordering};
@@ -72,12 +73,15 @@ impl Fabric {
     /// Its namespaces and files are in a `/run` that only the calling thread and its children see.
     ///
     /// # Errors
-    /// When this process may not create namespaces.
+    /// When this process may not create namespaces, or there is no `weft` binary.
     pub fn private() -> Result<Self> {
         let none: Option<&str> = None;
+        let binary = crate::host::binary()?;
+        let binaries = binary.parent().context("the binary has no directory")?;
         unshare(CloneFlags::CLONE_NEWNS)
             .context("namespaces need root: see tests/scripts/as-root.sh")?;
         mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none)?;
+        let directory = std::fs::File::open(binaries)?;
         mount(
             Some("tmpfs"),
             "/run",
@@ -85,6 +89,13 @@ impl Fabric {
             MsFlags::empty(),
             Some("mode=755"),
         )?;
+        // Desktops mount disks in /run/media.
+        if binaries.starts_with("/run") {
+            let hidden = format!("/proc/self/fd/{}", directory.as_raw_fd());
+            let flags = MsFlags::MS_BIND | MsFlags::MS_REC;
+            std::fs::create_dir_all(binaries)?;
+            mount(Some(hidden.as_str()), binaries, none, flags, none)?;
+        }
         Self::in_directory(Path::new("/run"))
     }
 

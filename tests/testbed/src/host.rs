@@ -13,6 +13,7 @@ pub use setup::cluster;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
@@ -545,6 +546,16 @@ impl Host {
 /// # Errors
 /// When there is none.
 pub fn binary() -> Result<PathBuf> {
+    // `current_exe` loses its mount point when the process's first mount namespace ends.
+    static FOUND: OnceLock<PathBuf> = OnceLock::new();
+    if let Some(path) = FOUND.get() {
+        return Ok(path.clone());
+    }
+    let path = find_binary()?;
+    Ok(FOUND.get_or_init(|| path).clone())
+}
+
+fn find_binary() -> Result<PathBuf> {
     if let Some(named) = std::env::var_os("WEFT_BIN") {
         return std::fs::canonicalize(&named)
             .with_context(|| format!("WEFT_BIN: {}", named.display()));

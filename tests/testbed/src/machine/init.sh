@@ -5,6 +5,8 @@ set -e
 hostname "$1"
 # The file may be a link into /run.
 resolvers=$(cat /etc/resolv.conf || true)
+# This hides an installed Weft. It comes first, because the binary may be under /run.
+[ ! -e /usr/bin/weft ] || mount -n --bind "$2" /usr/bin/weft
 
 mount -n -t tmpfs -o mode=755 tmpfs /run
 mkdir /run/netns /run/etc /run/fabric
@@ -19,7 +21,6 @@ echo "$resolvers" >/run/etc/resolv.conf
 mount -n --bind /run/etc /etc
 
 # `weft init` would run or replace what is installed on the real machine.
-[ ! -e /usr/bin/weft ] || mount -n --bind "$2" /usr/bin/weft
 [ ! -e /usr/bin/podman ] || mount -n --bind /dev/null /usr/bin/podman
 [ ! -e /usr/lib/cni/weft-net ] || mount -n -t tmpfs tmpfs /usr/lib/cni
 for directory in /opt/cni /usr/local/bin /var/lib /var/log /root; do
