@@ -1,8 +1,9 @@
 # Builds and runs Weft on a machine without Debian or Rust, such as macOS, Fedora or Ubuntu.
 #
-#   docker build -t weft-demo . && docker run --rm -it --privileged weft-demo
-#   docker build --target archive --output target/dist .
-#   docker build --target image --output target/image .
+#   docker build --target demo -t weft-demo .
+#   docker run --rm -it --privileged weft-demo
+#   docker buildx build --target archive --output target/dist .
+#   docker buildx build --target image --output target/image .
 #
 # The results are for Docker's own architecture. For another, add --platform linux/amd64.
 
@@ -16,6 +17,11 @@ RUN apt-get update \
 WORKDIR /weft
 COPY . .
 
+# This comes first, because Docker without buildx builds every stage before its target.
+FROM source AS demo
+RUN make demos
+CMD ["make", "demo"]
+
 FROM source AS build-archive
 RUN make archive
 
@@ -28,6 +34,5 @@ RUN make image
 FROM scratch AS image
 COPY --from=build-image /weft/target/image/ /
 
-FROM source AS demo
-RUN make demos
-CMD ["make", "demo"]
+# The default target.
+FROM demo
