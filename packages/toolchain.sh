@@ -66,3 +66,16 @@ flags="$flags --remap-path-prefix=${CARGO_HOME:-$HOME/.cargo}=/cargo"
 # static.o comes after libc on the linker's command line, so -u pulls in the libc symbol that it
 # needs.
 export RUSTFLAGS="$flags -C link-arg=$work/lib/static.o -C link-arg=-Wl,-u,__nss_configure_lookup"
+
+# A trial link, because the real one comes after minutes of compiling. Another distribution's
+# libpcap may need more libraries. `pcap_create` refers to every capture backend.
+# shellcheck disable=SC2086 # Cargo splits the flags in the same way
+if ! rustc - --target "$triple" $RUSTFLAGS -L "$work/lib" -l pcap -o "$work/trial" <<'RUST'
+unsafe extern "C" { fn pcap_create(); }
+fn main() { unsafe { pcap_create() } }
+RUST
+then
+  echo "cannot link a static binary for $arch. That needs Debian's libpcap and glibc, and a path" \
+    "without spaces; otherwise use the Dockerfile, as the README shows" >&2
+  exit 1
+fi
