@@ -178,7 +178,8 @@ tests:
       - {series: 'up{job="weft", instance="c"}', values: 1x20 0x99}
       - {series: 'weft_site_reachable{job="weft", instance="a", site="paris"}', values: 1x19 0x99}
       - {series: 'weft_vip_backends{job="weft", instance="a"}', values: 1x19 0x99}
-      - {series: 'weft_problems{job="weft", instance="a", code="kubernetes-stale", severity="error"}', values: _x20 1x99}
+      - {series: 'weft_ready{job="weft", instance="a"}', values: 1x19 0x99}
+      - {series: 'weft_problems{job="weft", instance="a", code="no-quorum", severity="error"}', values: _x20 1x99}
       - {series: 'weft_peers{job="weft", instance="a", reachable="false"}', values: 0x19 3x99}
       - {series: 'weft_problems{job="weft", instance="a", code="site-unreachable", severity="error"}', values: _x20 1x99}
       - {series: 'weft_problems{job="weft", instance="a", code="vip-without-owner", severity="error"}', values: _x20 1x99}
@@ -204,6 +205,7 @@ tests:
           - {labels: '{alertname="WeftPeersUnreachable"}', value: 1}
           - {labels: '{alertname="WeftClusterWarning"}', value: 1}
           - {labels: '{alertname="WeftError", instance="a"}', value: 1}
+          - {labels: '{alertname="WeftNotReady", instance="a"}', value: 1}
           - {labels: '{alertname="WeftClusterError"}', value: 1}
           - {labels: '{alertname="WeftVipWithoutBackend"}', value: 1}
           - {labels: '{alertname="WeftSiteUnreachable"}', value: 1}

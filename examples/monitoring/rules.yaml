@@ -13,6 +13,12 @@ groups:
       - record: weft:recent_failure
         expr: count by (job) (weft:router_down and 0 < changes(up{job="weft"}[1h]) <= 3)
 
+      # A host's own problems that such a failure may have caused.
+      - record: weft:deferred_problems
+        expr: >-
+          weft_problems{severity="error", code=~"kubernetes-stale|datapath-failed|no-quorum|no-ring|policies-unknown"}
+          and on (job) weft:recent_failure
+
       # The routers that miss no more peers than are down.
       - record: weft:misses_only_down_peers
         expr: 0 < weft_peers{reachable="false"} <= on (job) group_left count by (job) (weft:router_down)
@@ -53,7 +59,7 @@ groups:
         # The errors of one host. Those that all hosts report together have alerts of their own.
         expr: >-
           weft_problems{severity="error", code!~"(peer|site|target)-unreachable|vip-.*|range-full"} > 0
-          unless (weft_problems{code=~"kubernetes-stale|datapath-failed"} and on (job) weft:recent_failure)
+          unless weft:deferred_problems
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -80,7 +86,7 @@ groups:
           description: Start a container with that name. `weft status` says why the existing ones cannot serve.
 
       - alert: WeftNotReady
-        expr: weft_ready == 0
+        expr: weft_ready == 0 unless on (job, instance) weft:deferred_problems
         for: 2m
         labels: {severity: critical}
         annotations:
