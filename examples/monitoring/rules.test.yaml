@@ -197,6 +197,7 @@ tests:
           - {labels: '{alertname="WeftError", instance="b"}', value: 1}
           - {labels: '{alertname="WeftPeersUnreachable"}', value: 1}
           - {labels: '{alertname="WeftClusterWarning"}', value: 1}
+          - {labels: '{alertname="WeftErrorDeferred"}', value: 3}
       - expr: *fired
         eval_time: 90m
         exp_samples:
@@ -204,6 +205,7 @@ tests:
           - {labels: '{alertname="WeftError", instance="b"}', value: 1}
           - {labels: '{alertname="WeftPeersUnreachable"}', value: 1}
           - {labels: '{alertname="WeftClusterWarning"}', value: 1}
+          - {labels: '{alertname="WeftErrorDeferred"}', value: 3}
           - {labels: '{alertname="WeftError", instance="a"}', value: 1}
           - {labels: '{alertname="WeftNotReady", instance="a"}', value: 1}
           - {labels: '{alertname="WeftClusterError"}', value: 1}

@@ -40,6 +40,21 @@ groups:
             Containers on this host keep their network, but none can start, and encrypted frames stop. Read the router's log
             (`kubectl -n kube-system logs POD -c weft`, or `journalctl -u weft`) and start it again.
 
+      - alert: WeftErrorDeferred
+        # The range is full if the dead host owns all free addresses.
+        expr: >-
+          count by (job, code) (
+            weft:deferred_problems
+            or weft_problems{severity="error", code=~"vip-.*|range-full"}
+            or (weft_problems{severity="error", code=~"(peer|site)-unreachable"}
+              unless on (job, instance) weft:misses_only_down_peers))
+          and on (job) weft:recent_failure
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} hosts report the error {{ $labels.code }}, perhaps because a router is down"
+          description: It pages an hour after that failure. `weft status` shows whether it has another cause.
+
       - alert: WeftScrapeFailing
         expr: up{job="weft"} == 0 unless weft:router_down
         for: 30m
