@@ -166,10 +166,11 @@ async fn wait_for_names(shared: &Shared, sender: IpAddr) {
 }
 
 /// Resolves a query, forwarding it to the host's resolvers if necessary; `None` if the message is
-/// not a query.
+/// not a query. `was_known` says whether the sender was a container when it sent or connected.
 async fn answer(
     shared: &Shared,
     sender: IpAddr,
+    was_known: bool,
     query: &[u8],
     transport: Transport,
 ) -> Option<Vec<u8>> {
@@ -181,7 +182,12 @@ async fn answer(
         Reply::Ignore => None,
         Reply::Forward => {
             let mut resolvers = upstream::resolvers();
-            resolvers.retain(|resolver| shared.clients().may_forward(sender, *resolver, transport));
+            resolvers.retain(|resolver| {
+                let mut clients = shared.clients();
+                // A container's restrictions go with it, so its remaining queries are refused.
+                let has_left = was_known && clients.get(sender).is_none();
+                !has_left && clients.may_forward(sender, *resolver, transport)
+            });
             if resolvers.is_empty() {
                 return Some(refusal(query));
             }
@@ -193,17 +199,19 @@ async fn answer(
 
 /// Answers a UDP query that must be forwarded or must wait for the sender's namespace.
 async fn answer_later(udp: Arc<UdpSocket>, shared: Arc<Shared>, from: SocketAddr, query: Vec<u8>) {
-    if let Some(answer) = answer(&shared, from.ip(), &query, Transport::Udp).await {
+    let was_known = shared.clients().get(from.ip()).is_some();
+    if let Some(answer) = answer(&shared, from.ip(), was_known, &query, Transport::Udp).await {
         let _ = udp.try_send_to(&answer, from);
     }
 }
 
 /// Answers the queries of one TCP connection in order.
 async fn serve_connection(mut stream: TcpStream, shared: Arc<Shared>, sender: IpAddr) {
+    let was_known = shared.clients().get(sender).is_some();
     while let Ok(Ok(query)) = timeout(IDLE_TIMEOUT, read(&mut stream)).await {
         // One segment can hold thousands of queries, which must not starve other clients.
         tokio::task::yield_now().await;
-        let Some(answer) = answer(&shared, sender, &query, Transport::Tcp).await else {
+        let Some(answer) = answer(&shared, sender, was_known, &query, Transport::Tcp).await else {
             return;
         };
         let Ok(Ok(())) = timeout(IDLE_TIMEOUT, write(&mut stream, &answer)).await else {
@@ -225,4 +233,37 @@ pub(super) async fn write(stream: &mut TcpStream, message: &[u8]) -> io::Result<
     stream
         .write_all(&[&length.to_be_bytes(), message].concat())
         .await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Client, Clients};
+
+    #[tokio::test]
+    async fn a_query_that_outlives_its_container_is_not_forwarded() {
+        let socket = Arc::new(UdpSocket::bind("127.0.0.1:0").await.unwrap());
+        let from = socket.local_addr().unwrap();
+        let starting = Client {
+            addresses: vec![from.ip()],
+            awaits_names: true,
+            is_internal: true,
+            ..Client::default()
+        };
+        let shared = Arc::new(Shared::default());
+        *shared.clients() = Clients::new([starting], Arc::default());
+
+        let query = b"\0\x07\x01\0\0\x01\0\0\0\0\0\0\x07example\x03org\0\0\x01\0\x01";
+        let later = answer_later(Arc::clone(&socket), Arc::clone(&shared), from, query.into());
+        let exit = async {
+            *shared.clients() = Clients::default();
+            shared.clients_changed.notify_waiters();
+        };
+        socket.writable().await.unwrap();
+        tokio::join!(biased; later, exit);
+
+        let mut response = [0; 512];
+        let received = timeout(IDLE_TIMEOUT, socket.recv(&mut response)).await;
+        assert_eq!(response[..received.unwrap().unwrap()], refusal(query));
+    }
 }
