@@ -340,10 +340,17 @@ impl Dialer {
         (is_better || shows_own_address).then_some(time)
     }
 
-    /// Whether the operator has typed a candidate's address.
+    /// Whether the operator has typed a candidate's address, or a host name that has led there.
     pub(crate) fn is_named(&self, key: &Key) -> bool {
-        let target = self.candidates.get(&Key::Target(key.target().clone()));
-        target.is_some_and(|target| !target.is_hint)
+        let address = key.target().address();
+        self.candidates
+            .iter()
+            .take_while(|(typed, _)| matches!(typed, Key::Target(_)))
+            .filter(|(typed, candidate)| !candidate.is_hint && typed.is_quic() == key.is_quic())
+            .any(|(typed, candidate)| {
+                typed.target() == key.target()
+                    || (address.is_some() && candidate.address == address)
+            })
     }
 
     /// The path of the session with a candidate's peer; `None` without one.

@@ -437,3 +437,18 @@ fn names_that_wait_for_dns_do_not_fill_the_window() {
     assert_eq!(dialer.due(), Some(start + STAGGER));
     assert_eq!(dial(&mut dialer, start + STAGGER).1, dial_target(2));
 }
+
+#[test]
+fn a_host_name_names_the_address_at_which_it_has_answered() {
+    let now = origin();
+    let mut dialer = Dialer::new(lower());
+    let name: Target = "quic://hub".parse().unwrap();
+    let discovered = |host| Key::Peer(higher(), Target::quic(address(host)));
+    dialer.add_target(name.clone(), now);
+    let (key, _) = dial(&mut dialer, now);
+    dialer.answered(&key, address(2));
+    assert!(dialer.is_named(&discovered(2)));
+    assert!(!dialer.is_named(&discovered(3)));
+    dialer.drop_target(&name);
+    assert!(!dialer.is_named(&discovered(2)));
+}
