@@ -129,7 +129,7 @@ struct Link {
     /// The port at which the peer can be dialled on this path; 0 if there is none.
     dial_port: u16,
     cost: Cost,
-    /// See [`Path::is_named`](crate::dialer::Path::is_named).
+    /// Whether it joins two sites at a named address; `None` with an older router.
     is_named: Option<bool>,
     /// The address that the peer sees of this end.
     seen_as: Option<IpAddr>,
@@ -174,7 +174,7 @@ impl Link {
             is_slow: false,
             dial_port,
             cost: pending.path.cost_with(who.path),
-            is_named: is_named.filter(|_| handle.is_cross_site),
+            is_named: is_named.map(|is_named| is_named && handle.is_cross_site),
             seen_as: who.path.observed,
             frames: paths::Frames::Pass,
             probation: None,

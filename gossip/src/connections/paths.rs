@@ -77,9 +77,9 @@ impl Link {
     }
 
     /// Whether this session must be better than `active` to replace it. An unranked one follows the
-    /// latest dial.
+    /// latest dial, and so does an older router.
     fn is_rival_of(&self, active: &Self) -> bool {
-        self.cost != Cost::UNRANKED && !self.has_same_path(active)
+        self.cost != Cost::UNRANKED && self.is_named.is_some() && !self.has_same_path(active)
     }
 
     pub(super) fn rank(&self) -> Rank {
@@ -266,7 +266,7 @@ impl Connections {
             address: address.ip(),
             seen_as: link.seen_as,
             cost: link.current_cost(),
-            is_named: link.is_named,
+            is_named: link.is_named.filter(|_| link.handle.is_cross_site),
             boot: self.peers[&peer].boot,
             is_cross_site: link.handle.is_cross_site,
             is_from_spare_port: self.is_from_spare_port(link),
