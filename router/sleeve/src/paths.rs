@@ -17,7 +17,6 @@ use super::{
     keys::Keys,
     packet::Transmit,
     path::{LinkSample, Path, PathState, Traffic},
-    pmtu::PLAUSIBLE,
     route::{PeerAddresses, Route, udp_overhead},
 };
 use crate::dataplane::Event;
@@ -163,10 +162,10 @@ impl MeasuredPaths {
     /// discovery has no plausible result.
     pub(crate) fn inter_site_path(&mut self) -> Option<InterSitePath> {
         let other_site = self.other_site;
-        let path = self.in_use().filter(|path| {
-            other_site && (path.mtu.is_settled() || path.mtu.usable() >= PLAUSIBLE)
-        })?;
-        let room = path.mtu.room().saturating_sub(MAX_FRAME_HEADER);
+        let had_outage = self.last_outage.is_some();
+        let path = self.in_use().filter(|_| other_site)?;
+        let room = path.mtu.room_for_mss(had_outage)?;
+        let room = room.saturating_sub(MAX_FRAME_HEADER);
         let is_high_latency = path.live.rtt().is_some_and(|rtt| rtt >= HIGH_LATENCY);
         Some(InterSitePath {
             room,

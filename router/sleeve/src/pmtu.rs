@@ -58,7 +58,7 @@ const PACE: Duration = Duration::from_secs(1);
 /// How long probes are paced after loss.
 const PACED_FOR: Duration = Duration::from_secs(5 * 60);
 /// Every path between sites carries this size, so a lower result is due to loss.
-pub(crate) const PLAUSIBLE: u16 = 1280;
+const PLAUSIBLE: u16 = 1280;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
@@ -136,6 +136,15 @@ impl PathMtu {
     /// Returns the bytes available for chunks in a packet of the path MTU.
     pub(crate) fn room(&self) -> usize {
         usize::from(self.usable.saturating_sub(self.overhead))
+    }
+
+    /// Returns the room to which the MSS is clamped between sites. After an outage it does not wait
+    /// for the paced search, because connections reopen just then, and keep their MSS.
+    pub(crate) fn room_for_mss(&self, had_outage: bool) -> Option<usize> {
+        if self.is_settled() || self.usable >= PLAUSIBLE {
+            return Some(self.room());
+        }
+        had_outage.then(|| PLAUSIBLE.saturating_sub(self.overhead).into())
     }
 
     /// Returns how often the path MTU was found to have decreased.
@@ -449,6 +458,8 @@ mod tests {
             path.run(limit, Duration::from_secs(seconds.into()));
             // An ack of the largest size starts the next round at once.
             prop_assert!(path.sent <= usize::from(seconds) + 2, "{}", path.sent);
+            let clamped = path.mtu.room_for_mss(true).unwrap() + usize::from(path.mtu.overhead);
+            prop_assert!((1280..=limit.into()).contains(&clamped));
             path.busy(limit, Duration::from_secs(2));
             prop_assert!((limit - STEP..=limit).contains(&path.mtu.usable()));
         }
