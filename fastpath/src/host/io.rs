@@ -128,7 +128,7 @@ impl Prerequisites {
         // A dump of routes does not show the effect of routing rules, so look up the route to a
         // sample address in each network of the bridge.
         let mut problems = check::overlap_problems(needs, &found);
-        for address in needs.routed() {
+        for address in check::sampled(needs, &found) {
             let mut hosts = address.hosts().skip(1);
             let Some(other) = hosts.find(|other| *other != address.addr()) else {
                 continue;

@@ -1,6 +1,7 @@
 //! Checks the host's routes: the bridge's routes must exist, and no other route may capture
 //! container traffic.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
@@ -95,6 +96,17 @@ pub(crate) fn overlap_problems(needs: &Needs, routes: &[HostRoute]) -> Vec<Probl
     problems.sort_by_key(|problem| !problem.is_error());
     problems.truncate(NAMED);
     problems
+}
+
+/// Returns the networks that must lead to the bridge. Without an address there, the DNS server
+/// still needs the IPv4 range, which a foreign route may take whole.
+pub(crate) fn sampled(needs: &Needs, routes: &[HostRoute]) -> BTreeSet<IpNet> {
+    let mut networks: BTreeSet<_> = needs.routed().collect();
+    if networks.is_empty() && needs.name_server.is_some() {
+        let shared = overlapping(needs, routes).into_iter().map(|one| one.shared);
+        networks.extend(shared.filter(|net| net.addr().is_ipv4() && needs.ranges.contains(net)));
+    }
+    networks
 }
 
 /// Returns an error if a foreign route of the main table beats the bridge's route to `network` for

@@ -9,8 +9,8 @@ use std::net::{IpAddr, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use weft_tests::host::first_address;
-use weft_tests::problems::{Code, in_status, wait_ended, wait_problem};
+use weft_tests::host::{first_address, mesh};
+use weft_tests::problems::{Code, follow_remedy, in_status, wait_ended, wait_problem};
 use weft_tests::{Machine, deadline, scenario};
 
 const LIMIT: Duration = Duration::from_secs(40);
@@ -123,5 +123,24 @@ fn a_foreign_route_takes_no_packet_out_of_the_overlay() -> Result<()> {
         wait_ended(host.host(), Code::RouteOverlap)?;
         let ping = format!("ping -c 1 -W 1 {db}");
         deadline::until("db answers", LIMIT, || host.shell(&ping).map(Some)).map(drop)
+    })
+}
+
+#[test]
+fn a_route_that_takes_the_whole_range_is_an_error_without_a_bridge_address() -> Result<()> {
+    scenario(|fabric| {
+        let mut hosts = [fabric.host("host1")?];
+        mesh(&mut hosts, &[])?;
+        let [host] = &hosts;
+        let netns = host.netns();
+        netns.ip("route add 10.32.0.0/12 dev eth0")?;
+        let problem = wait_problem(host, Code::RouteOverlap)?;
+        ensure!(problem.is_error(), "{problem:?}");
+        netns.ip("route del 10.32.0.0/12 dev eth0")?;
+        wait_ended(host, Code::RouteOverlap)?;
+
+        netns.ip("rule add lookup 52")?;
+        netns.ip("route add 10.0.0.0/8 dev eth0 table 52")?;
+        follow_remedy(host, Code::RouteDiverted).map(drop)
     })
 }
