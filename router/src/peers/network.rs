@@ -484,7 +484,9 @@ impl Network {
         let changed = self.locator.arbiter.take_changed();
         let has_caught_up = match self.mesh.startup().catch_up {
             CatchUp::Waiting { .. } => false,
-            CatchUp::Isolated => self.mesh.records().next().is_none(),
+            CatchUp::Isolated => {
+                self.mesh.records().next().is_none() && self.mesh.known_addresses().is_empty()
+            }
             CatchUp::Done => true,
         };
         self.used
