@@ -165,7 +165,10 @@ impl ManagedFile {
             .open(&self.0)?;
         // Every user of the namespace needs it, whatever the umask.
         file.set_permissions(Permissions::from_mode(0o644))?;
-        file.write_all(text.as_bytes())
+        file.write_all(text.as_bytes()).inspect_err(|_| {
+            // An incomplete file would count as the user's.
+            let _ = self.try_remove();
+        })
     }
 
     /// Reads the file's origin line; `None` if Weft did not write the file.
