@@ -377,9 +377,16 @@ impl Container {
             .any(|server| server.parse() == Ok(DNS_ADDRESS))
     }
 
-    /// Whether the container was started with any DNS server.
-    pub(crate) fn has_dns(&self) -> bool {
-        self.host_config.dns.iter().flatten().next().is_some()
+    /// Returns the DNS servers with which the container was started, or else `defaults`.
+    pub(crate) fn dns_servers<'a>(&'a self, defaults: &'a [String]) -> &'a [String] {
+        let own = self.host_config.dns.as_deref();
+        own.filter(|own| !own.is_empty()).unwrap_or(defaults)
+    }
+
+    /// Whether the router knows every name that Docker's resolver would find for the container.
+    pub(crate) fn needs_only_router_dns(&self, defaults: &[String]) -> bool {
+        let mut servers = self.dns_servers(defaults).iter();
+        self.settings.networks.len() == 1 && servers.all(|server| server.parse() == Ok(DNS_ADDRESS))
     }
 
     /// Whether the container is only on networks with these names.

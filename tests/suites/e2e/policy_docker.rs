@@ -540,6 +540,9 @@ fn no_resolver_forwards_for_an_isolated_or_internal_container() -> Result<()> {
         };
         let is_answered = |client| Ok(ask(client, "public.example.org")?.contains("192.0.2.80"));
         let stays_inside = |client| -> Result<()> {
+            deadline::until_true(&format!("{client} resolves a container"), SOON, || {
+                Ok(ask(client, "jail")?.contains("Address: 10."))
+            })?;
             deadline::until_true("forwarding ends", SOON, || {
                 // Docker 26 passes a refusal on as SERVFAIL.
                 let answer = ask(client, "late.example.org")?;

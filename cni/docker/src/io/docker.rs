@@ -50,14 +50,12 @@ const EVENTS: [&str; 11] = [
 /// Docker's configuration file.
 const CONFIG: &str = "/etc/docker/daemon.json";
 
-/// Whether Docker's configuration gives DNS servers to the containers without `--dns`. Its API does
-/// not say.
-pub(crate) fn has_default_dns() -> bool {
-    let Ok(text) = std::fs::read(CONFIG) else {
-        return false;
-    };
+/// Returns the DNS servers that Docker's configuration gives to the containers without `--dns`. Its
+/// API does not say.
+pub(crate) fn default_dns() -> Vec<String> {
+    let text = std::fs::read(CONFIG).unwrap_or_default();
     let config: serde_json::Value = serde_json::from_slice(&text).unwrap_or_default();
-    config["dns"][0].is_string()
+    serde_json::from_value(config["dns"].clone()).unwrap_or_default()
 }
 
 /// A client for Docker's unix socket. Every request opens its own connection.

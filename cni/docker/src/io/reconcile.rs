@@ -24,7 +24,7 @@ use weft_api::{
     ApiError, Attachment, DockerHeartbeat, Health, Registration, Request, Response, RuntimeNames,
 };
 
-use super::docker::{Docker, Event, has_default_dns};
+use super::docker::{Docker, Event, default_dns};
 use super::host::Host;
 use super::resolver::{Redirects, Resolver};
 use crate::listed::Listed;
@@ -45,7 +45,7 @@ const FORGET_AFTER: Duration = Duration::from_secs(60);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Findings {
     heartbeat: DockerHeartbeat,
-    /// The containers whose DNS queries Docker may forward from the host.
+    /// The containers whose DNS queries may have to be redirected.
     resolvers: Vec<Resolver>,
 }
 
@@ -58,7 +58,8 @@ pub(crate) async fn send_heartbeats(host: &Host, mut findings: watch::Receiver<F
             mut heartbeat,
             resolvers,
         } = findings.borrow_and_update().clone();
-        heartbeat.with_host_resolver = resolvers.iter().map(|entry| entry.id.clone()).collect();
+        let on_host = resolvers.iter().filter(|entry| entry.asks_host);
+        heartbeat.with_host_resolver = on_host.map(|entry| entry.id.clone()).collect();
         match host.call(Request::DockerHeartbeat(heartbeat)).await {
             Ok(Response::RestrictedDns(ids)) => redirects.update(&resolvers, &ids),
             Ok(_) => redirects.update(&resolvers, &BTreeSet::new()),
@@ -266,7 +267,7 @@ impl Reconciler {
         self.inspect_outsiders(&outsiders).await;
 
         self.add_container_findings(&mut heartbeat).await;
-        let resolvers = self.host_resolvers(&attachments).await;
+        let resolvers = self.resolvers(&attachments).await;
         self.findings.send_replace(Findings {
             heartbeat,
             resolvers,
@@ -369,16 +370,18 @@ impl Reconciler {
         }
     }
 
-    /// Lists the containers that have no DNS server of their own.
-    async fn host_resolvers(&self, attachments: &[Attachment]) -> Vec<Resolver> {
-        if has_default_dns() {
-            return Vec::new();
-        }
+    /// Lists the containers whose DNS queries may have to be redirected.
+    async fn resolvers(&self, attachments: &[Attachment]) -> Vec<Resolver> {
+        let defaults = default_dns();
         let inspected = self.inspected.lock().await;
         let resolver = |attachment: &Attachment| {
-            let entry = inspected
-                .get(&attachment.netns)
-                .filter(|entry| !entry.container.has_dns())?;
+            let entry = inspected.get(&attachment.netns)?;
+            let asks_host = entry.container.dns_servers(&defaults).is_empty();
+            let may_be_cut_off =
+                entry.is_internal && entry.container.needs_only_router_dns(&defaults);
+            if !asks_host && !may_be_cut_off {
+                return None;
+            }
             let IpNet::V4(address) = attachment.addresses.first()? else {
                 return None;
             };
@@ -387,6 +390,7 @@ impl Reconciler {
                 endpoint: attachment.netns.clone(),
                 address: address.addr(),
                 namespaces: entry.container.netns_paths(),
+                asks_host,
                 is_internal: entry.is_internal,
             })
         };

@@ -16,6 +16,9 @@
 //!   chain prerouting  { iifname != "lo" ip daddr 127.0.0.0/8 drop }
 //! }
 //! ```
+//!
+//! An internal container with `--dns 169.254.32.53` gets them too. With the first fix for
+//! CVE-2024-29018, which Debian 12 has, Docker forwards none of its queries (moby issue 47822).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -41,7 +44,7 @@ const RAW: i32 = -301;
 const DNAT: i32 = -101;
 const SNAT: i32 = 99;
 
-/// Docker's resolver in a container that has no DNS server of its own.
+/// Docker's resolver in a container.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Resolver {
     /// The id of the container's attachment in the router.
@@ -52,6 +55,8 @@ pub(crate) struct Resolver {
     pub(crate) address: Ipv4Addr,
     /// The paths under which its network namespace may be found.
     pub(crate) namespaces: [PathBuf; 2],
+    /// Whether it has no DNS server of its own, so that Docker forwards from the host.
+    pub(crate) asks_host: bool,
     /// Whether it is denied all external access, and so is redirected even without a policy.
     pub(crate) is_internal: bool,
 }
