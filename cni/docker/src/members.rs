@@ -383,12 +383,6 @@ impl Container {
         own.filter(|own| !own.is_empty()).unwrap_or(defaults)
     }
 
-    /// Whether the router knows every name that Docker's resolver would find for the container.
-    pub(crate) fn needs_only_router_dns(&self, defaults: &[String]) -> bool {
-        let mut servers = self.dns_servers(defaults).iter();
-        self.settings.networks.len() == 1 && servers.all(|server| server.parse() == Ok(DNS_ADDRESS))
-    }
-
     /// Whether the container is only on networks with these names.
     pub(crate) fn is_only_on(&self, networks: &BTreeSet<String>) -> bool {
         self.settings

@@ -596,9 +596,12 @@ fn no_resolver_forwards_for_an_isolated_or_internal_container() -> Result<()> {
             "the first query of an internal container is answered"
         );
         site.run("inner", &format!("--network back {DNS}"))?;
+        site.run("linked", &format!("--network back {DNS} --link inner:sql"))?;
+        site.wait_named("linked")?;
         site.run("bare", "--network back")?;
         stays_inside("inner")?;
         stays_inside("bare")?;
+        ensure!(ask("linked", "sql")?.contains("Address: 10."));
         site.docker("network connect bridge inner")?;
         deadline::until_true("an external network ends the restriction", SOON, || {
             is_answered("inner")

@@ -47,6 +47,9 @@ const EVENTS: [&str; 11] = [
     "die",
 ];
 
+/// The version with the fix for moby issue 47822. Distributions have backported its cause.
+const FORWARDS_INTERNAL_QUERIES: [u32; 3] = [26, 1, 3];
+
 /// Docker's configuration file.
 const CONFIG: &str = "/etc/docker/daemon.json";
 
@@ -166,6 +169,16 @@ impl Docker {
             .map(|network| format!("/networks/{}", network.id))
             .collect();
         try_join_all(paths.iter().map(|path| self.read(path))).await
+    }
+
+    /// Whether Docker is known to forward the DNS queries of internal containers to their servers.
+    pub(crate) async fn forwards_internal_queries(&self) -> Result<bool> {
+        let answer: serde_json::Value = self.read("/version").await?;
+        let version = answer["Version"].as_str().unwrap_or_default();
+        let numbers = version
+            .split(['.', '+', '-'])
+            .map_while(|part| part.parse::<u32>().ok());
+        Ok(numbers.ge(FORWARDS_INTERNAL_QUERIES))
     }
 
     /// Lists all containers, also the stopped ones.

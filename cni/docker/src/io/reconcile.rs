@@ -13,6 +13,7 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
@@ -81,6 +82,8 @@ struct Inspected {
     network: Option<String>,
     /// Whether all its networks are internal.
     is_internal: bool,
+    /// Whether this Docker may forward none of its DNS queries.
+    may_lack_forwarding: bool,
     /// When Docker last sent it a stop signal.
     stopping_since: Option<Instant>,
     /// What the router was last sent.
@@ -267,7 +270,7 @@ impl Reconciler {
         self.inspect_outsiders(&outsiders).await;
 
         self.add_container_findings(&mut heartbeat).await;
-        let resolvers = self.resolvers(&attachments).await;
+        let resolvers = self.resolvers(&attachments, status.dns).await;
         self.findings.send_replace(Findings {
             heartbeat,
             resolvers,
@@ -371,15 +374,21 @@ impl Reconciler {
     }
 
     /// Lists the containers whose DNS queries may have to be redirected.
-    async fn resolvers(&self, attachments: &[Attachment]) -> Vec<Resolver> {
+    async fn resolvers(&self, attachments: &[Attachment], dns: Option<Ipv4Addr>) -> Vec<Resolver> {
         let defaults = default_dns();
         let inspected = self.inspected.lock().await;
+        let neighbours = Neighbours {
+            containers: inspected.values().map(|entry| &entry.container).collect(),
+            internal_networks: &self.internal.borrow(),
+        };
         let resolver = |attachment: &Attachment| {
             let entry = inspected.get(&attachment.netns)?;
-            let asks_host = entry.container.dns_servers(&defaults).is_empty();
-            let may_be_cut_off =
-                entry.is_internal && entry.container.needs_only_router_dns(&defaults);
-            if !asks_host && !may_be_cut_off {
+            let servers = entry.container.dns_servers(&defaults);
+            let asks_host = servers.is_empty();
+            let needs_workaround = entry.may_lack_forwarding
+                && dns.is_some_and(|router| servers == [router.to_string()])
+                && !entry.container.needs_dockers_names(&neighbours);
+            if !asks_host && !needs_workaround {
                 return None;
             }
             let IpNet::V4(address) = attachment.addresses.first()? else {
@@ -481,6 +490,8 @@ impl Reconciler {
         let names = container
             .names(&attachment.netns)
             .context("Docker does not list the endpoint yet")?;
+        let is_internal = container.is_only_on(&self.internal.borrow());
+        let may_lack_forwarding = is_internal && !self.docker.forwards_internal_queries().await?;
         let mut inspected = self.inspected.lock().await;
         let (stopping_since, sent) = match inspected.remove(&attachment.netns) {
             Some(before) => (before.stopping_since, before.sent),
@@ -490,7 +501,6 @@ impl Reconciler {
         };
         let container_id = container_id.to_owned();
         let network = container.network(&attachment.netns);
-        let is_internal = container.is_only_on(&self.internal.borrow());
         let entry = Inspected {
             id: attachment.id.clone(),
             container_id,
@@ -498,6 +508,7 @@ impl Reconciler {
             names,
             network,
             is_internal,
+            may_lack_forwarding,
             stopping_since,
             sent,
         };

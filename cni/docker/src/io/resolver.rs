@@ -17,7 +17,7 @@
 //! }
 //! ```
 //!
-//! An internal container with `--dns 169.254.32.53` gets them too. With the first fix for
+//! An internal container with `--dns 169.254.32.53` may get them too. With the first fix for
 //! CVE-2024-29018, which Debian 12 has, Docker forwards none of its queries (moby issue 47822).
 
 use std::collections::{BTreeMap, BTreeSet};

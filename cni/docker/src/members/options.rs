@@ -54,6 +54,13 @@ impl Container {
         found.into_iter().flatten().collect()
     }
 
+    /// Whether a second network or a link gives the container names that only Docker knows.
+    pub(crate) fn needs_dockers_names(&self, neighbours: &Neighbours<'_>) -> bool {
+        let networks = &self.settings.networks;
+        let has_link = |connection| self.link(connection, neighbours).is_some();
+        networks.len() > 1 || networks.values().any(has_link)
+    }
+
     /// Finds a Compose service that is meant for Weft, because it has the router's DNS server, but
     /// is on none of the `weft_networks`. Returns Docker's name for the container, and the finding.
     pub(crate) fn left_out(
