@@ -200,12 +200,11 @@ impl Firewall {
         let can_own = release.is_some_and(Release::has_table_owners);
         let can_protect = release.is_some_and(Release::has_persistent_tables);
         for (component, connection) in &mut self.connections {
+            // Not the leak filter: it is written early in a boot, and the kernel would then reject
+            // a saved ruleset that has it with other flags.
             let filters = matches!(
                 component,
-                Component::SourceFilter
-                    | Component::LeakFilter
-                    | Component::Policies
-                    | Component::PortRules
+                Component::SourceFilter | Component::Policies | Component::PortRules
             );
             let is_wanted = if *component == Component::SubnetRules {
                 enforcement.is_protected() || self.routing.has_subnets
