@@ -5,6 +5,8 @@ CARGO ?= cargo
 TARGET := $(or $(CARGO_TARGET_DIR),$(CURDIR)/target)
 # Tests and demos create network namespaces. WEFT_SUDO=no keeps them from using sudo for that.
 export WEFT_SUDO ?= yes
+# Each target selects its own tests, so Cargo's runner must not leave out the slow ones.
+export WEFT_SLOW := yes
 # Demos and tests share one build, because `--workspace` enables the same features in all of them.
 # `faults` lets a test kill the CNI plugin at a step of its choice.
 PLAIN := --workspace --features weft-cni/faults
