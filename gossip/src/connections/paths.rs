@@ -228,13 +228,17 @@ impl Connections {
     }
 
     pub(super) fn rank_as_discovered(&mut self, connection: ConnectionId, now: Instant) {
-        if let Some(link) = self.links.get_mut(&connection)
-            && link.is_named == Some(true)
-        {
+        let link = self.links.get(&connection);
+        let Some(link) = link.filter(|link| link.is_named == Some(true)) else {
+            return;
+        };
+        let peer = link.handle.peer;
+        // The connection may have migrated. The dialer must not take both changes for a failure.
+        self.follow_active(peer, now);
+        if let Some(link) = self.links.get_mut(&connection) {
             link.is_named = Some(false);
-            let peer = link.handle.peer;
-            self.follow_active(peer, now);
         }
+        self.follow_active(peer, now);
     }
 
     pub(super) fn is_from_spare_port(&self, link: &Link) -> bool {

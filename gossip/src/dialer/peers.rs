@@ -19,6 +19,9 @@ use crate::target::Target;
 pub(super) const SPREAD: Duration = Duration::from_millis(50);
 /// The router with the higher name dials this much later, so that simultaneous dials are rare.
 pub(super) const HIGHER_NAME_DELAY: Duration = Duration::from_millis(400);
+/// How long a path that has lost its name stays in use. The other end may have named it too, and
+/// needs a dial to say so.
+const UNNAMED_GRACE: Duration = Duration::from_secs(5);
 
 /// The path of a peer's active session.
 #[derive(Debug, Clone, Copy)]
@@ -50,6 +53,8 @@ impl Path {
 /// What the dialer knows of one peer.
 #[derive(Debug, Default)]
 pub(super) struct Peer {
+    /// The end of the last [`UNNAMED_GRACE`].
+    stays_until: Option<Instant>,
     /// The addresses in its record.
     listed: Vec<Target>,
     /// The address of the current or last session. It stays a candidate even if the record does not
@@ -90,6 +95,11 @@ impl Peer {
         // A path that has only lost its name has not failed.
         let is_same = (new.address, new.seen_as, new.cost) == (old.address, old.seen_as, old.cost);
         let is_worse = new.rank() > old.rank() && !is_same;
+        if !is_same {
+            self.stays_until = None;
+        } else if new.rank() > old.rank() {
+            self.stays_until = Some(now + UNNAMED_GRACE);
+        }
         if is_worse {
             let loses_only_frames = new.cost == Cost::BROKEN;
             let hold_down = self.damping.fail(old.address, loses_only_frames, now);
@@ -335,7 +345,9 @@ impl Dialer {
             && self.can_show_own_address(key);
         let path = candidate.peer.zip(candidate.ip(key));
         let held_until = path.and_then(|(peer, address)| self.held_until(peer, address));
-        let time = held_until.map_or(time, |until| until.max(time));
+        let stays_until = self.peers.get(&candidate.peer?)?.stays_until;
+        let earliest = held_until.max(stays_until.filter(|_| !self.is_in_use(key)));
+        let time = earliest.map_or(time, |until| until.max(time));
         let is_better = Rank::new(candidate.cost, is_named) < session.rank();
         (is_better || shows_own_address).then_some(time)
     }

@@ -278,6 +278,13 @@ fn no_history_leaves_a_worse_path_than_a_new_cluster_gets() {
     assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
 
+#[test]
+fn a_path_that_both_ends_have_named_stays_when_one_forgets_it() {
+    for seed in [1_798_904_883, 1_798_904_888] {
+        assert_eq!(find_violation(seed), None);
+    }
+}
+
 /// The hub and the first office also have a private line. With every fourth seed, the office names
 /// it.
 fn with_line(seed: u64) -> Cluster {
@@ -432,7 +439,7 @@ fn beside_a_named_path_no_other_is_dialled_until_it_is_forgotten() {
         cluster.wait(10 * MINUTE);
         assert_eq!(cluster.sim.dials(), dials, "{address}");
         cluster.apply(Change::Forget(node, address));
-        cluster.wait(3 * SECOND);
+        cluster.wait(8 * SECOND);
         assert_eq!(cluster.path(0, 1), Some(Medium::Line), "{address}");
     }
 }
