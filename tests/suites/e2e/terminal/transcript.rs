@@ -156,7 +156,7 @@ fn read(machine: &Machine, command: &str, answer: &str, width: usize) -> Result<
 
 /// Replaces values that differ between runs with fixed text, preserving column widths.
 fn steady(text: &str) -> String {
-    static CHANGING: LazyLock<[(Regex, &str); 12]> = LazyLock::new(|| {
+    static CHANGING: LazyLock<[(Regex, &str); 13]> = LazyLock::new(|| {
         let patterns = [
             (
                 r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?Z",
@@ -174,6 +174,8 @@ fn steady(text: &str) -> String {
             (r"\b(wv|ping-)[0-9a-f]+\b", "${1}1"),
             // A probe that overtook its record.
             (r"(?m)^.*Dropped.* frames: not-from-peer \d+\n", ""),
+            // On a busy machine, UDP stays blocked for long enough that the path is given up.
+            (r"(?m)^.*INFO path failed .*it carries no frames.*\n", ""),
             (r"\b\d+ frames\b", "3 frames"),
             (r"(:|-L )[3-6]\d{4}\b", "${1}40000"), // the other end of a connection
         ];
