@@ -233,7 +233,7 @@ impl Connections {
             return;
         };
         let peer = link.handle.peer;
-        // The connection may have migrated. The dialer must not take both changes for a failure.
+        // Report any QUIC migration first: a new address with a worse rank counts as a failover.
         self.follow_active(peer, now);
         if let Some(link) = self.links.get_mut(&connection) {
             link.is_named = Some(false);

@@ -19,8 +19,8 @@ use crate::target::Target;
 pub(super) const SPREAD: Duration = Duration::from_millis(50);
 /// The router with the higher name dials this much later, so that simultaneous dials are rare.
 pub(super) const HIGHER_NAME_DELAY: Duration = Duration::from_millis(400);
-/// How long a path that has lost its name stays in use. The other end may have named it too, and
-/// needs a dial to say so.
+/// Delay before other paths are dialled after the active path's target is removed. If the peer has
+/// a target on the same path, it redials within this time.
 const UNNAMED_GRACE: Duration = Duration::from_secs(5);
 
 /// The path of a peer's active session.
@@ -352,7 +352,7 @@ impl Dialer {
         (is_better || shows_own_address).then_some(time)
     }
 
-    /// Whether the operator has typed a candidate's address, or a host name that has led there.
+    /// Whether a candidate's address is a configured target, or the resolved address of one.
     pub(crate) fn is_named(&self, key: &Key) -> bool {
         let address = key.target().address();
         self.candidates

@@ -159,7 +159,7 @@ impl MeasuredPaths {
     }
 
     /// Returns the properties of the inter-site path in use. `None` within a site, or while MTU
-    /// discovery has no plausible result.
+    /// discovery has neither a result nor an estimate.
     pub(crate) fn inter_site_path(&mut self) -> Option<InterSitePath> {
         let other_site = self.other_site;
         let had_outage = self.last_outage.is_some();

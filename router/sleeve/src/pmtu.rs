@@ -138,8 +138,8 @@ impl PathMtu {
         usize::from(self.usable.saturating_sub(self.overhead))
     }
 
-    /// Returns the room to which the MSS is clamped between sites. After an outage it does not wait
-    /// for the paced search, because connections reopen just then, and keep their MSS.
+    /// Returns the payload size for MSS clamping, in bytes; `None` if the path MTU is unknown.
+    /// After an outage it assumes [`PLAUSIBLE`], because TCP reconnects before discovery ends.
     pub(crate) fn room_for_mss(&self, had_outage: bool) -> Option<usize> {
         if self.is_settled() || self.usable >= PLAUSIBLE {
             return Some(self.room());

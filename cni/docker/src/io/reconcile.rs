@@ -82,7 +82,7 @@ struct Inspected {
     network: Option<String>,
     /// Whether all its networks are internal.
     is_internal: bool,
-    /// Whether this Docker may forward none of its DNS queries.
+    /// Whether moby issue 47822 may disable DNS forwarding for it.
     may_lack_forwarding: bool,
     /// When Docker last sent it a stop signal.
     stopping_since: Option<Instant>,

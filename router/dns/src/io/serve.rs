@@ -166,7 +166,7 @@ async fn wait_for_names(shared: &Shared, sender: IpAddr) {
 }
 
 /// Resolves a query, forwarding it to the host's resolvers if necessary; `None` if the message is
-/// not a query. `was_known` says whether the sender was a container when it sent or connected.
+/// not a query. `was_known` says whether the sender was a container when this task began.
 async fn answer(
     shared: &Shared,
     sender: IpAddr,
@@ -184,7 +184,7 @@ async fn answer(
             let mut resolvers = upstream::resolvers();
             resolvers.retain(|resolver| {
                 let mut clients = shared.clients();
-                // A container's restrictions go with it, so its remaining queries are refused.
+                // Fail closed: a detached container's policies are no longer known.
                 let has_left = was_known && clients.get(sender).is_none();
                 !has_left && clients.may_forward(sender, *resolver, transport)
             });

@@ -166,7 +166,7 @@ impl ManagedFile {
         // Every user of the namespace needs it, whatever the umask.
         file.set_permissions(Permissions::from_mode(0o644))?;
         file.write_all(text.as_bytes()).inspect_err(|_| {
-            // An incomplete file would count as the user's.
+            // A partial file fails its checksum, and would be preserved as a user's edit.
             let _ = self.try_remove();
         })
     }

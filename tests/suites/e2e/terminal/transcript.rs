@@ -174,7 +174,7 @@ fn steady(text: &str) -> String {
             (r"\b(wv|ping-)[0-9a-f]+\b", "${1}1"),
             // A probe that overtook its record.
             (r"(?m)^.*Dropped.* frames: not-from-peer \d+\n", ""),
-            // On a busy machine, UDP stays blocked for long enough that the path is given up.
+            // Under load, UDP stays blocked for longer than the path timeout.
             (r"(?m)^.*INFO path failed .*it carries no frames.*\n", ""),
             (r"\b\d+ frames\b", "3 frames"),
             (r"(:|-L )[3-6]\d{4}\b", "${1}40000"), // the other end of a connection
