@@ -123,7 +123,7 @@ fn regression_a_gateway_leaves_its_lossy_link_for_a_detour_that_appears_later() 
 }
 
 /// Each seed has its own queue and length of the outage.
-fn thin_lines(sites: usize, kbits: u16, count: u64) -> Result<()> {
+fn thin_lines(sites: usize, kbits: u16, seeds: impl Iterator<Item = u64>) -> Result<()> {
     let failure = |seed| {
         let queue = Duration::from_millis(match seed % 3 {
             0 => 1000,
@@ -134,19 +134,20 @@ fn thin_lines(sites: usize, kbits: u16, count: u64) -> Result<()> {
         let error = thin_line_returns(sites, kbits, queue, outage).err()?;
         Some(format!("seed {seed}: {error}"))
     };
-    let failures: Vec<_> = seeds(0..count).filter_map(failure).collect();
+    let failures: Vec<_> = seeds.filter_map(failure).collect();
     ensure!(failures.is_empty(), "{}", failures.join("\n"));
     Ok(())
 }
 
 #[test]
 fn a_thin_line_among_five_sites_works_soon_after_an_outage() -> Result<()> {
-    thin_lines(5, 128, 3)
+    thin_lines(5, 128, seeds(0..3))
 }
 
 #[test]
 fn at_scale_a_thin_line_among_twenty_sites_works_soon_after_an_outage() -> Result<()> {
-    thin_lines(20, 1000, 1)
+    // A seed takes minutes, and three cover every queue.
+    thin_lines(20, 1000, seeds(0..1).take(3))
 }
 
 #[test]
