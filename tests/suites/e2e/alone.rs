@@ -10,7 +10,7 @@ use anyhow::Result;
 use weft_tests::{scenario_alone, scenarios_alone};
 
 use crate::lan::{egress, publish};
-use crate::{datapath, multicast, overhead, policy_cluster, terminal};
+use crate::{datapath, frag, multicast, overhead, policy_cluster, terminal};
 
 #[test]
 fn a_starved_router_warns_until_it_gets_a_larger_share_of_the_cpus() -> Result<()> {
@@ -26,6 +26,12 @@ fn a_flooded_router_takes_sched_rr_within_its_budget_and_gives_it_back() -> Resu
 #[test]
 fn the_routers_do_not_work_more_when_gigabytes_pass_by_fastpath() -> Result<()> {
     scenario_alone(datapath::gigabytes_by_fastpath)
+}
+
+/// Loss makes routers ping each other. A starved one cannot answer within the 400 ms.
+#[test]
+fn one_packet_in_fifty_lost_ends_no_session_and_moves_no_peer_off_fastpath() -> Result<()> {
+    scenarios_alone(&[datapath::lossy_fastpath, frag::lossy_sleeve])
 }
 
 #[test]

@@ -64,6 +64,25 @@ fn three_hosts_with_a_secret_that_all_trust_the_underlay_are_served_by_the_kerne
     })
 }
 
+pub(super) fn lossy_fastpath(fabric: &Fabric) -> Result<()> {
+    let mut hosts = fabric.hosts(3)?;
+    mesh(&mut hosts, &[])?;
+    let containers = attach_each(fabric, &hosts)?;
+    wait_all_on(&hosts, "fastpath")?;
+    soon(&containers[0], &containers[1])?;
+
+    fabric.lose(20)?;
+    let traffic = TcpFlow::start(&containers[0], &containers[1], Duration::from_millis(10))?;
+    deadline::throughout("all are on fastpath", Duration::from_secs(10), || {
+        let status = hosts[0].status()?;
+        let is_fast = |peer: &Host| {
+            connection(&status, peer.name()).is_some_and(|one| one["datapath"] == "fastpath")
+        };
+        Ok(hosts[1..].iter().all(is_fast))
+    })?;
+    traffic.finish().map(drop)
+}
+
 pub(super) fn gigabytes_by_fastpath(fabric: &Fabric) -> Result<()> {
     const TIME: Duration = Duration::from_secs(2);
     let mut hosts = fabric.hosts(2)?;

@@ -57,16 +57,13 @@ fn a_path_that_shrinks_under_a_running_mesh_is_measured_anew() -> Result<()> {
     })
 }
 
-#[test]
-fn one_packet_in_fifty_lost_hurts_but_breaks_nothing() -> Result<()> {
-    scenario(|fabric| {
-        let mut hosts = fabric.hosts(2)?;
-        let (c1, c2) = pair(fabric, &mut hosts)?;
-        wait_reaches(c1.netns(), c2.address(), Duration::from_secs(5))?;
-        fabric.lose(20)?;
-        let file = pattern(1 << 20);
-        ensure!(carry(&c1, &c2, &file)? == file, "TCP garbled");
-        let stays = || Ok(host::reachable(&hosts[0].status()?) == ["host2"]);
-        deadline::throughout("the peer stays reachable", Duration::from_secs(5), stays)
-    })
+pub(super) fn lossy_sleeve(fabric: &Fabric) -> Result<()> {
+    let mut hosts = fabric.hosts(2)?;
+    let (c1, c2) = pair(fabric, &mut hosts)?;
+    wait_reaches(c1.netns(), c2.address(), Duration::from_secs(5))?;
+    fabric.lose(20)?;
+    let file = pattern(1 << 20);
+    ensure!(carry(&c1, &c2, &file)? == file, "TCP garbled");
+    let stays = || Ok(host::reachable(&hosts[0].status()?) == ["host2"]);
+    deadline::throughout("the peer stays reachable", Duration::from_secs(5), stays)
 }

@@ -11,7 +11,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use weft_tests::host::{attach_each, connection, mesh, peer, wait_all_on};
+use weft_tests::host::{attach_each, mesh, peer, wait_all_on};
 use weft_tests::traffic::{Copies, PacketLog, Pinger, Stream, TcpFlow, broadcast, wait_reaches};
 use weft_tests::{Container, Fabric, Host, deadline, ensure_in_time, scenario};
 
@@ -199,25 +199,6 @@ fn vxlan_blocked_in_one_direction_only_is_replaced_within_a_second_and_used_agai
 fn vxlan_blocked_in_one_direction_is_replaced_on_a_trusted_link_with_a_secret_too() -> Result<()> {
     there_and_back(Some("a secret of some length"), |fabric, hosts| {
         fabric.block_udp_one_way(&hosts[0], &hosts[1], VXLAN)
-    })
-}
-
-#[test]
-fn one_packet_in_fifty_lost_moves_no_peer_off_fastpath() -> Result<()> {
-    scenario(|fabric| {
-        let stage = stage(fabric, 3, None, &[])?;
-        fabric.lose(20)?;
-        let traffic = TcpFlow::start(&stage.containers[0], &stage.containers[1], BEAT)?;
-        deadline::throughout("all are on fastpath", Duration::from_secs(10), || {
-            let (host, peers) = (&stage.hosts[0], &stage.hosts[1..]);
-            let status = host.status()?;
-            let fast = |peer: &Host| {
-                connection(&status, peer.name()).is_some_and(|one| one["datapath"] == "fastpath")
-            };
-            Ok(peers.iter().all(fast))
-        })?;
-        traffic.finish()?;
-        Ok(())
     })
 }
 
