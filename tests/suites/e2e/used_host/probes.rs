@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use weft_tests::deadline;
+use weft_tests::timing::Mode;
 use weft_tests::traffic::ECHO_PORT;
 
 use super::LIMIT;
@@ -109,7 +110,7 @@ impl Probes {
     /// Probes until all that should be open has answered, and then once more, because only then is
     /// the change sure to be in effect. A probe that differs is reported only once.
     pub(super) fn differences(&mut self, lab: &Lab<'_>) -> Result<Vec<String>> {
-        let end = deadline::now() + LIMIT;
+        let end = deadline::now() + Mode::current().timeout(LIMIT);
         let mut answered = BTreeSet::new();
         for _ in 0..2 {
             let mut missing = self.expected.clone();
