@@ -3,7 +3,7 @@
 # machine does not meet, and reports them as not run. Only a binary with needs runs under
 # as-root.sh.
 #   WEFT_SUDO=yes       may use sudo, as `make` does
-#   WEFT_SLOW=yes       runs the tests of slow.txt, which otherwise run only if a filter names them
+#   WEFT_SLOW=yes       runs the tests of slow.txt and of sim_world, which otherwise need a filter
 #   WEFT_RUN_ALL=1      fails instead of leaving a test out
 #   WEFT_NOT_RUN=FILE   gets a line for each test that is left out: binary, test and reason,
 #                       separated by tabs
@@ -19,9 +19,13 @@ list() { # BINARY ARGUMENT...
   "$@" --list | sed -n 's/: test$//p' | sort
 }
 
+slow=()
+case $name in
+  weft_*) mapfile -t slow < <(grep '^[a-z]' "$here/slow.txt") ;;
+  sim_world) mapfile -t slow < <(list "$binary") ;;
+esac
 filter_pattern=' [^-]'
-if [[ ${WEFT_SLOW:-no} = no && $name == weft_* && ! " ${*:2}" =~ $filter_pattern ]]; then
-  mapfile -t slow < <(grep '^[a-z]' "$here/slow.txt")
+if [[ ${WEFT_SLOW:-no} = no && ${#slow[@]} != 0 && ! " ${*:2}" =~ $filter_pattern ]]; then
   count=$(list "$@" "${slow[@]}" | wc -l)
   [ "$count" = 0 ] || echo "not run: $count of $name: they are slow; set WEFT_SLOW=yes" >&2
   set -- "$@" "${slow[@]/#/--skip=}"
