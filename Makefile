@@ -97,15 +97,17 @@ test-all: setup-test-all test
 	@$(MAKE) --no-print-directory tested
 	@$(MAKE) $(IN_PARALLEL) slow-on-hosts slow-others
 
+# Tier 1 loads the machine, so wall-clock limits stay off at night too.
 ### for root: `make test` and the start of a demo as an ordinary user, with the same build
-test-without-root: demos
+test-without-root: export WEFT_TIMED :=
+test-without-root: test demos
 	@tests/scripts/demo-elsewhere.sh "$(TARGET)/debug"
 	@WEFT_RUN_ALL= tests/scripts/without-root.sh $(MAKE) --no-print-directory test
 
 NIGHTLY := test-timed e2e-internet e2e-chaos e2e-networks e2e-networks-kernel e2e-underlays \
   e2e-policies e2e-soak sim-worlds sim-membership fuzz fuzz-tenant bench-instructions bench-scale \
   check-features e2e-kernel e2e-package e2e-upgrade e2e-podman e2e-names e2e-docker-13 \
-  e2e-used-hosts e2e-admission e2e-kubernetes-all e2e-rollout e2e-conformance
+  e2e-used-hosts e2e-admission e2e-kubernetes-all e2e-rollout e2e-conformance test-without-root
 ## tier 3, hours: wall-clock limits, instruction counts, fuzzing, upgrades, other kernels, all
 ## Kubernetes modes
 test-nightly:

@@ -22,6 +22,7 @@ jobs:
       matrix:
         parts:
           - test-timed
+          - test-without-root
           - e2e-internet
           - e2e-chaos
           - e2e-networks e2e-networks-kernel e2e-underlays e2e-policies
