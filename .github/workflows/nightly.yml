@@ -33,7 +33,7 @@ jobs:
           - bench-instructions
           - bench-scale
           - check-features audit
-          - e2e-upgrade e2e-podman e2e-names e2e-docker-13
+          - e2e-upgrade e2e-podman e2e-names e2e-docker-13 e2e-used-hosts
           - e2e-kernel e2e-package
           - e2e-admission e2e-kubernetes-all
           - e2e-rollout
