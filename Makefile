@@ -404,7 +404,7 @@ bench-scale: setup-test $(if $(PROGRAMS),,build-release)
 sim:
 	$(CARGO) run --quiet --release -p weft-scale -- $(or $(SIZES),100 200)
 
-# SEEDS=10: how many of each kind.
+# SEEDS=10: how many of each kind. The thin line among 20 sites takes at most three.
 ### whole clusters in virtual time: 100 of each kind under random faults, and the largest ones
 sim-worlds: setup
 	WEFT_SEED=$(SEED) WEFT_SEEDS=$(or $(SEEDS),100) $(RUN_TESTS) --test=sim_world
