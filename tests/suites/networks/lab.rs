@@ -129,7 +129,7 @@ impl<'a> Lab<'a> {
             std::fs::write(&file, node.host.log()?)?;
             let listings =
                 "ip -br address; ip rule; ip route show table all; nft list ruleset; conntrack -L";
-            node.shell(&format!("({listings}) >> {}", file.display()))?;
+            node.shell(&format!("({listings}) >> '{}'", file.display()))?;
         }
         Ok(())
     }

@@ -31,7 +31,7 @@ mod scenario;
 mod shrink;
 
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -103,7 +103,7 @@ fn run_all(scenarios: Vec<(String, Scenario)>) -> Result<()> {
     let limit = Duration::from_secs(number("WEFT_SECONDS").unwrap_or(30));
     let exemptions = Mutex::default();
     let run_one = |(name, scenario): (String, Scenario)| {
-        let outcome = run(&scenario, limit, &exemptions).transpose();
+        let outcome = run(&scenario, limit, &exemptions, |lab| dump(lab, &name)).transpose();
         match &outcome {
             None => println!("{name} passes"),
             Some(Ok(failure)) => println!("{name} fails:\n{failure}"),
@@ -136,6 +136,7 @@ fn run(
     scenario: &Scenario,
     limit: Duration,
     exemptions: &Mutex<Exemptions>,
+    on_failure: impl Fn(&Lab<'_>),
 ) -> Result<Option<Failure>> {
     let mut failure = None;
     weft_tests::scenario(|fabric| {
@@ -143,10 +144,10 @@ fn run(
         let mut laws = Laws::new(fabric, limit)?;
         for (at, step) in scenario.steps.iter().enumerate() {
             laws.take(&mut lab, step)
-                .inspect_err(|_| dump(&lab, scenario))
+                .inspect_err(|_| on_failure(&lab))
                 .with_context(|| format!("step {}, {step:?}", at + 1))?;
             if !laws.violations.is_empty() {
-                dump(&lab, scenario);
+                on_failure(&lab);
                 let scenario = Scenario {
                     steps: scenario.steps[..=at].to_vec(),
                     ..*scenario
@@ -172,11 +173,11 @@ fn run(
 
 /// Saves the evidence of a failure. An error is only printed, so that it does not hide the failure.
 #[expect(clippy::print_stdout, reason = "for the person who reads the failure")]
-fn dump(lab: &Lab<'_>, scenario: &Scenario) {
+fn dump(lab: &Lab<'_>, name: &str) {
     let Some(directory) = std::env::var_os("WEFT_DUMP") else {
         return;
     };
-    let directory = PathBuf::from(directory).join(scenario.settings.salt.to_string());
+    let directory = Path::new(&directory).join(Path::new(name).file_stem().unwrap_or_default());
     match lab.dump(&directory) {
         Ok(()) => println!("the hosts' state is in {}", directory.display()),
         Err(error) => println!("{} is incomplete: {error:#}", directory.display()),
@@ -208,7 +209,7 @@ impl Failure {
         } = self;
         let gravest = *violations.keys().next().expect("a failure has a violation");
         let scenario = shrink::shrink(scenario, |smaller| {
-            match run(smaller, SHRINKING_LIMIT, &Mutex::default()) {
+            match run(smaller, SHRINKING_LIMIT, &Mutex::default(), |_| ()) {
                 Ok(Some(failure)) if failure.violations.contains_key(&gravest) => {
                     violations = failure.violations;
                     true
