@@ -110,6 +110,7 @@ NIGHTLY := test-timed e2e-internet e2e-chaos e2e-networks e2e-networks-kernel e2
   e2e-used-hosts e2e-admission e2e-kubernetes-all e2e-rollout e2e-conformance test-without-root
 ## tier 3, hours: wall-clock limits, instruction counts, fuzzing, upgrades, other kernels, all
 ## Kubernetes modes
+test-nightly: export WEFT_DUMP ?= $(abspath $(TARGET))/dump
 test-nightly:
 	@WEFT_TIMED=1 WEFT_RUN_ALL=1 $(MAKE) --no-print-directory --keep-going $(or $(PARTS),$(NIGHTLY))
 

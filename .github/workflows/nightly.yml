@@ -50,6 +50,14 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
       - run: git config --global --add safe.directory '*'
       - run: make test-nightly PARTS="${{ matrix.parts }}"
+      - uses: actions/upload-artifact@v4
+        if: failure()
+        with:
+          name: evidence of ${{ matrix.parts }}
+          path: |
+            target/dump
+            target/fuzz/found
+          if-no-files-found: ignore
 
   # "Try it in kind" of docs/kubernetes.md, which also covers kubeadm, containerd 2 and cgroup v2.
   kind:
