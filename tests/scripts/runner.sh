@@ -19,13 +19,17 @@ list() { # BINARY ARGUMENT...
   "$@" --list | sed -n 's/: test$//p' | sort
 }
 
+# Filters add up, so one that matches nothing leaves only what the caller's filters select.
+is_filtered() { # BINARY ARGUMENT...
+  [ "$(list "$@")" = "$(list "$@" 'no such test')" ]
+}
+
 slow=()
 case $name in
   weft_*) mapfile -t slow < <(grep '^[a-z]' "$here/slow.txt") ;;
   sim_world) mapfile -t slow < <(list "$binary") ;;
 esac
-filter_pattern=' [^-]'
-if [[ ${WEFT_SLOW:-no} = no && ${#slow[@]} != 0 && ! " ${*:2}" =~ $filter_pattern ]]; then
+if [[ ${WEFT_SLOW:-no} = no && ${#slow[@]} != 0 ]] && ! is_filtered "$@"; then
   count=$(list "$@" "${slow[@]}" | wc -l)
   [ "$count" = 0 ] || echo "not run: $count of $name: they are slow; set WEFT_SLOW=yes" >&2
   set -- "$@" "${slow[@]/#/--skip=}"
