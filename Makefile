@@ -98,9 +98,9 @@ test-all: setup-test-all test
 	@$(MAKE) $(IN_PARALLEL) slow-on-hosts slow-others
 
 # Tier 1 loads the machine, so wall-clock limits stay off at night too.
-### for root: `make test` and the start of a demo as an ordinary user, with the same build
+### for root: `make test`, then the same and the start of a demo as an ordinary user
 test-without-root: export WEFT_TIMED :=
-test-without-root: test demos
+test-without-root: setup-demo test demos
 	@tests/scripts/demo-elsewhere.sh "$(TARGET)/debug"
 	@WEFT_RUN_ALL= tests/scripts/without-root.sh $(MAKE) --no-print-directory test
 
