@@ -18,7 +18,7 @@ const NAMED: usize = 3;
 pub(crate) struct HostRoute {
     /// Its destination.
     pub(crate) destination: IpNet,
-    /// Its output interface; `None` for a blackhole or multipath route.
+    /// Its output interface; `None` for a blackhole, or a route over several interfaces.
     pub(crate) device: Option<String>,
     /// Whether it is in the main table.
     pub(crate) is_main: bool,

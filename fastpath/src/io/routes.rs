@@ -73,9 +73,14 @@ pub(crate) async fn look_up(
     }
 }
 
-/// Returns the name of the interface of a route.
+/// Returns the name of the interface of a route; `None` unless all its next hops share one.
 pub(crate) fn device(kernel: &Kernel, route: &RouteMessage) -> Option<String> {
-    sys::name(kernel.socket().ok()?, interface(route)?).ok()
+    let hops = next_hops(route);
+    let (index, _) = *hops.first()?;
+    if hops.iter().any(|(other, _)| *other != index) {
+        return None;
+    }
+    sys::name(kernel.socket().ok()?, index).ok()
 }
 
 /// Returns all routes of one address family.
@@ -120,6 +125,27 @@ pub(crate) fn interface(route: &RouteMessage) -> Option<u32> {
         RouteAttribute::Oif(index) => Some(*index),
         _ => None,
     })
+}
+
+/// Returns the ifindex and the gateway of each next hop of a route.
+pub(crate) fn next_hops(route: &RouteMessage) -> Vec<(u32, Option<&RouteAttribute>)> {
+    let mut hops = Vec::new();
+    if let Some(index) = interface(route) {
+        hops.push((index, gateway(&route.attributes)));
+    }
+    for attribute in &route.attributes {
+        if let RouteAttribute::MultiPath(paths) = attribute {
+            for path in paths {
+                hops.push((path.interface_index, gateway(&path.attributes)));
+            }
+        }
+    }
+    hops
+}
+
+fn gateway(attributes: &[RouteAttribute]) -> Option<&RouteAttribute> {
+    let mut all = attributes.iter();
+    all.find(|one| matches!(one, RouteAttribute::Gateway(_) | RouteAttribute::Via(_)))
 }
 
 /// Returns the destination prefix of an IP route, or `None` for routes in the `local` table.

@@ -12,6 +12,7 @@ use rtnetlink::{LinkUnspec, LinkVeth, RouteMessageBuilder};
 use tokio::time::timeout;
 use weft_fastpath::Monitor;
 
+use crate::filter::run;
 use crate::world::{
     Namespace, attach, desired_state, desired_with, fastpath, host, host_veth, link,
 };
@@ -151,6 +152,10 @@ fn overlapping_routes_are_listed_without_default_and_without_ours() {
     let host = host(&desired);
     host.block_on(|| async {
         underlay(&stranger()).await;
+        for (to, second) in [("10.32.0.100", "10.32.0.3"), ("10.32.0.101", "192.0.2.9")] {
+            let hops = format!("nexthop via 10.32.0.2 nexthop via {second}");
+            run("ip", &format!("route add {to} {hops}"));
+        }
         let needs = weft_fastpath::Needs::before_launch(
             weft_problem::Host::default(),
             desired.bridge.clone(),
@@ -165,7 +170,11 @@ fn overlapping_routes_are_listed_without_default_and_without_ours() {
             .iter()
             .map(|one| (one.problem.code, one.problem.subject.as_str()))
             .collect();
-        assert_eq!(found, [(weft_problem::Code::RouteOverlap, "10.40.0.0/16")]);
+        let foreign = ["10.32.0.101/32", "10.40.0.0/16"];
+        assert_eq!(
+            found,
+            foreign.map(|to| (weft_problem::Code::RouteOverlap, to))
+        );
     });
 }
 

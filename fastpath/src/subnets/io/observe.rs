@@ -18,7 +18,7 @@ use rtnetlink::RouteMessageBuilder;
 use crate::MacAddr;
 use crate::error::Error;
 use crate::io::netlink::{Kernel, all};
-use crate::io::routes::{destination, interface};
+use crate::io::routes::{destination, interface, next_hops};
 use crate::link::io::observe::{address_of, controller_of, kind_of, mac_of, name_of};
 use crate::names::GROUP;
 use crate::subnets::SubnetRoutes;
@@ -186,27 +186,6 @@ pub(super) async fn foreign_routes(
         }
     }
     Ok(routes)
-}
-
-/// Returns the ifindex and the gateway of each next hop of a route.
-fn next_hops(route: &RouteMessage) -> Vec<(u32, Option<&RouteAttribute>)> {
-    let mut hops = Vec::new();
-    if let Some(index) = interface(route) {
-        hops.push((index, gateway(&route.attributes)));
-    }
-    for attribute in &route.attributes {
-        if let RouteAttribute::MultiPath(paths) = attribute {
-            for path in paths {
-                hops.push((path.interface_index, gateway(&path.attributes)));
-            }
-        }
-    }
-    hops
-}
-
-fn gateway(attributes: &[RouteAttribute]) -> Option<&RouteAttribute> {
-    let mut all = attributes.iter();
-    all.find(|one| matches!(one, RouteAttribute::Gateway(_) | RouteAttribute::Via(_)))
 }
 
 /// Returns an interface with its name, unless it is gone or is one of Weft's.
