@@ -453,6 +453,7 @@ impl Dialer {
             return false;
         };
         let priority = self.priority(key, candidate, &error);
+        let is_unproven_link = key.is_quic() && !self.has_had_session(key);
         let has_session = self.session(key).is_some();
         if let Some(lookup) = &mut self.lookup
             && (passes_only_probes(&error) || is_refusal(&error))
@@ -476,6 +477,10 @@ impl Dialer {
         let is_reportable = has_lasted && is_missed && candidate.reported.as_ref() != Some(&error);
         if is_reportable {
             candidate.reported = Some(error.clone());
+        }
+        // The line is up, so there is nothing left to await after a restart.
+        if is_unproven_link && error == ConnectionError::Secret {
+            candidate.backoff.expect_nothing();
         }
         candidate.error = Some(error);
 

@@ -84,4 +84,9 @@ impl Backoff {
     pub(super) fn expect_soon(&mut self, now: Instant) {
         self.succeeded = Some(now);
     }
+
+    /// Undoes [`Self::expect_soon`].
+    pub(super) fn expect_nothing(&mut self) {
+        self.succeeded = None;
+    }
 }

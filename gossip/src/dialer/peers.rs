@@ -365,6 +365,13 @@ impl Dialer {
             })
     }
 
+    /// Whether a candidate's peer has had a session since this router started.
+    pub(super) fn has_had_session(&self, key: &Key) -> bool {
+        let name = self.candidates.get(key).and_then(|one| one.peer);
+        let peer = name.and_then(|name| self.peers.get(&name));
+        peer.is_some_and(|peer| peer.path.is_some())
+    }
+
     /// The path of the session with a candidate's peer; `None` without one.
     pub(super) fn session(&self, key: &Key) -> Option<Path> {
         self.peers.get(&self.candidates.get(key)?.peer?)?.session()

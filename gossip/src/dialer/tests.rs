@@ -452,3 +452,23 @@ fn a_host_name_names_the_address_at_which_it_has_answered() {
     dialer.drop_target(&name);
     assert!(!dialer.is_named(&discovered(2)));
 }
+
+#[test]
+fn a_restarted_gateway_awaits_a_silent_line_but_backs_off_with_a_wrong_secret() {
+    let last_wait = |error: ConnectionError| {
+        let mut now = origin();
+        let mut dialer = Dialer::new(lower());
+        let hub = Target::quic(address(2));
+        dialer.add_target(hub.clone(), now);
+        dialer.set_peer_at(hub, higher());
+        dialer.expect_former_links(now);
+        for _ in 0..15 {
+            now = dialer.due().unwrap();
+            let (key, _) = dial(&mut dialer, now);
+            dialer.failed(&key, error.clone(), &mut entropy(), now);
+        }
+        dialer.due().unwrap() - now
+    };
+    assert!(last_wait("timed out".into()) <= SECOND);
+    assert!(last_wait(ConnectionError::Secret) > 40 * SECOND);
+}
