@@ -9,11 +9,23 @@ has_route() { ip route get 192.168.10.2 | grep 'via 10\..* dev weft'; }
 has_cycle() { journalctl --boot | grep -i 'ordering cycle'; }
 has_guard() { ip route show 192.168.10.0/24 | grep .; }
 
+has_cycle_with_late_firewall() {
+  mkdir /run/late
+  printf '%s\n' '[Unit]' Wants=network-online.target After=network-online.target \
+    '[Service]' ExecStart=true >/run/late/nftables.service
+  SYSTEMD_UNIT_PATH=/run/late: systemd-analyze verify --man=no multi-user.target &>/run/late/said
+  grep -i 'ordering cycle' /run/late/said
+}
+
 if [ ! -e /etc/weft ]; then
   holds "the host has its address" within 120 ip route get 192.168.10.2
   holds "it joins as a gateway" /srv/weft init --secret-file /srv/secret --nickname office \
     --site office --gateway --routed-subnets 192.168.12.0/24 quic://192.168.10.2
   [ "$failed" = 0 ] || exit
+  holds "a firewall may start after the network" not has_cycle_with_late_firewall
+elif ! grep -q systemd.mask /proc/cmdline; then
+  holds "the router is started" within 300 test -s /run/tables
+  holds "the leak filter has outlived the firewall's flush" grep weftleaks /run/tables
 fi
 systemctl show --property=Result,ActiveState,ExecMainStartTimestamp,ExecMainExitTimestamp weft-guard
 journalctl --boot --quiet --no-pager --unit weft-guard

@@ -55,6 +55,23 @@ underlay() {
   count $paris input "iifname weft"
 }
 
+# Debian's ruleset loads after the guard unit, unless that waits for it. The tables are listed
+# before the router can repair them.
+slow_firewall() { # TREE
+  local units=$1/etc/systemd/system
+  mkdir "$units"/{nftables,weft}.service.d
+  cat >"$units/nftables.service.d/slow.conf" <<'UNIT'
+[Service]
+ExecStartPre=sh -c 'while systemctl list-jobs weft-guard.service | grep -q waiting; do \
+  sleep 0.2; done; sleep 3; \
+  while systemctl show --property=SubState weft-guard.service | grep -q "=start$$"; do \
+  sleep 0.2; done'
+UNIT
+  printf '%s\n' '[Service]' "ExecStartPre=+sh -c 'nft list tables >/run/tables'" \
+    >"$units/weft.service.d/tables.conf"
+  chroot "$1" systemctl -q enable nftables
+}
+
 disk() {
   local tree=$work/tree
   unpack minbase udev,iproute2,nftables,libpcap0.8,cloud-init
@@ -64,6 +81,7 @@ disk() {
   printf '%s\n' '[Match]' Name=eth0 '[Network]' Address=192.168.12.2/24 Gateway=192.168.12.1 \
     >"$tree/etc/systemd/network/eth0.network"
   chroot "$tree" systemctl -q enable systemd-networkd systemd-networkd-wait-online
+  slow_firewall "$tree"
   printf '%s\n' 'network: {config: disabled}' 'cloud_init_modules: []' \
     >"$tree/etc/cloud/cloud.cfg.d/test.cfg"
   pack "$here/gateway-guest.sh"
