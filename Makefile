@@ -98,7 +98,7 @@ test-all: setup-test-all test
 	@$(MAKE) $(IN_PARALLEL) slow-on-hosts slow-others
 
 # Tier 1 loads the machine, so wall-clock limits stay off at night too.
-### for root: `make test`, then the same and the start of a demo as an ordinary user
+### for root: `make test`; then, as an ordinary user, the start of a demo and `make test` again
 test-without-root: export WEFT_TIMED :=
 test-without-root: setup-demo test demos
 	@tests/scripts/demo-elsewhere.sh "$(TARGET)/debug"
