@@ -24,6 +24,11 @@ is_filtered() { # BINARY ARGUMENT...
   [ "$(list "$@")" = "$(list "$@" 'no such test')" ]
 }
 
+# Cargo is silent about the suites with `test = false` in tests/Cargo.toml.
+if [[ $name = weft_tests && -z ${MAKELEVEL:-} ]]; then
+  echo "not run: the suites that need Weft's binaries; use make test or make test-all" >&2
+fi
+
 slow=()
 case $name in
   weft_*) mapfile -t slow < <(grep '^[a-z]' "$here/slow.txt") ;;
