@@ -30,8 +30,7 @@ const KUBERNETES: &str = r#"{
 "peers":{"groups":[0],"blocks":[{"net":"10.0.0.0/8","except":["10.1.0.0/16"]}]},
 "ports":[{"protocol":"TCP","first":80,"last":81,"at":0}]}]}],"problems":["one"],"too_large":["two"]}"#;
 
-/// A state of version 0.1 in which no field has its default value, except the membership and the
-/// routes.
+/// The state of the golden directory of version 0.1, without its membership and cluster entries.
 fn filled() -> State {
     let lease = |lessee| Lease {
         since: Timestamp(1_800_000_000_000),

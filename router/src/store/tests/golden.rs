@@ -4,15 +4,18 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use weft_api::StoppedContainer;
+use weft_fastpath::MacAddr;
 use weft_gossip::{
     Admission, BootId, ClusterKey, Entropy, EntryBatch, Identity, Incarnation, Keyring, Mesh,
-    MeshConfig, SavedMembership,
+    MeshConfig, PeerName, SavedMembership,
 };
-use weft_policy::{PodIndex, Policies};
+use weft_policy::{Node, PodIndex, Policies};
 use weft_testbed::Directory;
 
-use super::{POLICY, assert_filled};
+use super::{POLICY, assert_filled, filled};
 use crate::policy::entries::AppliedPolicy;
+use crate::routes::{Announcer, SavedRoutes};
 use crate::store::State;
 use crate::store::io::{self, Store, protection};
 
@@ -77,20 +80,17 @@ fn assert_membership(mesh: &Mesh, now: Instant) {
     );
 }
 
+fn from_hex(text: &str) -> Vec<u8> {
+    hex::decode(text.split_whitespace().collect::<String>()).unwrap()
+}
+
 /// Makes a state directory from one file of hexadecimal text for each of its files.
 fn unpack(golden: &Path) -> Directory {
     let dir = Directory::new();
     for file in fs::read_dir(golden).unwrap() {
         let file = file.unwrap().path();
-        let text: String = fs::read_to_string(&file)
-            .unwrap()
-            .split_whitespace()
-            .collect();
-        fs::write(
-            dir.path().join(file.file_stem().unwrap()),
-            hex::decode(text).unwrap(),
-        )
-        .unwrap();
+        let bytes = from_hex(&fs::read_to_string(&file).unwrap());
+        fs::write(dir.path().join(file.file_stem().unwrap()), bytes).unwrap();
     }
     dir
 }
@@ -157,5 +157,58 @@ fn every_golden_state_directory_is_loaded_with_its_meaning() {
         );
         let entries = mesh.cluster_entries();
         assert!(entries.in_force().all(|entry| entries.is_trusted(entry)));
+    }
+}
+
+/// Returns [`filled`] with the fields of `later.hex`, except its attachment.
+fn filled_with_later_fields() -> State {
+    let peer = PeerName::from_u64(2);
+    let mut state = filled();
+    state.launch.hints = vec!["host4:6783".parse().unwrap()];
+    state.launch.known_addresses = vec![(peer, "192.0.2.2:6783".parse().unwrap())];
+    state.host.former_bridge_mac = Some(MacAddr::new([0x0e, 0, 0, 0, 0, 9]));
+    state.host.mtu = Some(1376);
+    state.host.stopped = vec![StoppedContainer {
+        id: "0123456789ab".into(),
+        address: [10, 32, 0, 6].into(),
+        namespace: Some("shop".into()),
+        network: Some("back".into()),
+    }];
+    state.host.is_hidden = true;
+    state.host.outdated = vec!["10.32.0.7/25".parse().unwrap()];
+    state.policies.as_mut().unwrap().nodes = vec![Node {
+        name: "node1".into(),
+        peer: "peer1".into(),
+        pods: ["shop/web".into()].into(),
+    }];
+    let announcer = Announcer {
+        peer,
+        incarnation: 7,
+        nickname: "host2".into(),
+        site: "lyon".into(),
+    };
+    state.routes = SavedRoutes {
+        known: [("192.168.1.0/24".parse().unwrap(), announcer)].into(),
+        linked: ["192.168.2.0/24".parse().unwrap()].into(),
+        served: ["192.168.3.0/24".parse().unwrap()].into(),
+        on_link: ["192.168.4.0/24".parse().unwrap()].into(),
+        api_servers: ["192.0.2.10:6443".parse().unwrap()].into(),
+    };
+    let used = ["10.32.0.0/24", "10.32.1.9/32"].map(|prefix| prefix.parse().unwrap());
+    state.used_prefixes = used.into();
+    state
+}
+
+#[test]
+fn the_fields_that_the_golden_directory_lacks_keep_their_meaning() {
+    let later = include_str!("../../../../tests/golden/0.1/state-fields/later.hex");
+    // Protocol Buffers merges messages that are concatenated.
+    let loaded = State::decode(&[filled().encode(), from_hex(later)].concat()).unwrap();
+    let rewritten = State::decode(&loaded.encode()).unwrap();
+    let expected = filled_with_later_fields();
+    for mut state in [loaded, rewritten] {
+        let registered = state.attachments.pop().unwrap();
+        assert_eq!(registered.registration.aliases, ["db"]);
+        assert_eq!(format!("{state:#?}"), format!("{expected:#?}"));
     }
 }
