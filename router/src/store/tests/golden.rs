@@ -209,6 +209,7 @@ fn the_fields_that_the_golden_directory_lacks_keep_their_meaning() {
     for mut state in [loaded, rewritten] {
         let registered = state.attachments.pop().unwrap();
         assert_eq!(registered.registration.aliases, ["db"]);
+        assert!(registered.registration.is_internal);
         assert_eq!(format!("{state:#?}"), format!("{expected:#?}"));
     }
 }
