@@ -9,6 +9,7 @@ pub(crate) mod names;
 use anyhow::Result;
 use weft_tests::{scenario_alone, scenarios_alone};
 
+use crate::endpoints::{Third, floods_once};
 use crate::lan::{egress, publish};
 use crate::{datapath, frag, multicast, overhead, policy_cluster, terminal};
 
@@ -32,6 +33,16 @@ fn the_routers_do_not_work_more_when_gigabytes_pass_by_fastpath() -> Result<()> 
 #[test]
 fn one_packet_in_fifty_lost_ends_no_session_and_moves_no_peer_off_fastpath() -> Result<()> {
     scenarios_alone(&[datapath::lossy_fastpath, frag::lossy_sleeve])
+}
+
+/// A router that is starved for half a second misses its heartbeats, and its peers drop frames.
+#[test]
+fn a_flooded_frame_arrives_everywhere_once_on_any_mix_of_datapaths() -> Result<()> {
+    scenarios_alone(&[
+        |fabric| floods_once(fabric, Third::Fast),
+        |fabric| floods_once(fabric, Third::Blocked),
+        |fabric| floods_once(fabric, Third::Unwilling),
+    ])
 }
 
 #[test]

@@ -33,7 +33,7 @@ struct Mesh {
 
 /// What keeps a and c from fastpath.
 #[derive(Clone, Copy)]
-enum Third {
+pub(crate) enum Third {
     /// Nothing.
     Fast,
     /// VXLAN is blocked between them.
@@ -106,50 +106,47 @@ const KINDS: [(&str, [u8; 6]); 3] = [
     ("unknown unicast", [0x02, 0x00, 0xde, 0xad, 0xbe, 0xef]),
 ];
 
-fn floods_once(third: Third) -> Result<()> {
-    scenario(|fabric| {
-        let mesh = mesh(fabric, third)?;
-        let sniffers: Vec<Sniffer> = mesh
+pub(crate) fn floods_once(fabric: &Fabric, third: Third) -> Result<()> {
+    let mesh = mesh(fabric, third)?;
+    let sniffers: Vec<Sniffer> = mesh
+        .containers
+        .iter()
+        .map(|container| Sniffer::start(container.netns(), b""))
+        .collect::<Result<_>>()?;
+    let payload =
+        |kind: &str, round: usize, from: &Container| format!("{kind} {round} of {}", from.name());
+    for round in 0..5 {
+        for from in &mesh.containers {
+            let own = frames::mac(&own_mac(from)?)?;
+            for (kind, to) in KINDS {
+                let frame = frames::frame(to, own, payload(kind, round, from).as_bytes());
+                frames::send_frame(from.netns(), "eth0", &frame)?;
+            }
+        }
+        deadline::pause(Duration::from_millis(100));
+    }
+    deadline::pause(Duration::from_secs(1));
+    let mut wrong = BTreeMap::new();
+    for (sniffer, at) in sniffers.into_iter().zip(&mesh.containers) {
+        let seen = sniffer.finish()?;
+        for from in mesh
             .containers
             .iter()
-            .map(|container| Sniffer::start(container.netns(), b""))
-            .collect::<Result<_>>()?;
-        let payload = |kind: &str, round: usize, from: &Container| {
-            format!("{kind} {round} of {}", from.name())
-        };
-        for round in 0..5 {
-            for from in &mesh.containers {
-                let own = frames::mac(&own_mac(from)?)?;
-                for (kind, to) in KINDS {
-                    let frame = frames::frame(to, own, payload(kind, round, from).as_bytes());
-                    frames::send_frame(from.netns(), "eth0", &frame)?;
-                }
-            }
-            deadline::pause(Duration::from_millis(100));
-        }
-        deadline::pause(Duration::from_secs(1));
-        let mut wrong = BTreeMap::new();
-        for (sniffer, at) in sniffers.into_iter().zip(&mesh.containers) {
-            let seen = sniffer.finish()?;
-            for from in mesh
-                .containers
-                .iter()
-                .filter(|from| from.name() != at.name())
-            {
-                for (kind, _) in KINDS {
-                    for round in 0..5 {
-                        let payload = payload(kind, round, from);
-                        let copies = seen.handmade.get(payload.as_bytes()).copied().unwrap_or(0);
-                        if copies != 1 {
-                            wrong.insert(format!("{payload} at {}", at.name()), copies);
-                        }
+            .filter(|from| from.name() != at.name())
+        {
+            for (kind, _) in KINDS {
+                for round in 0..5 {
+                    let payload = payload(kind, round, from);
+                    let copies = seen.handmade.get(payload.as_bytes()).copied().unwrap_or(0);
+                    if copies != 1 {
+                        wrong.insert(format!("{payload} at {}", at.name()), copies);
                     }
                 }
             }
         }
-        ensure!(wrong.is_empty(), "not exactly one copy: {wrong:#?}");
-        Ok(())
-    })
+    }
+    ensure!(wrong.is_empty(), "not exactly one copy: {wrong:#?}");
+    Ok(())
 }
 
 fn own_mac(container: &Container) -> Result<String> {
@@ -161,22 +158,6 @@ fn own_mac(container: &Container) -> Result<String> {
         .nth(1)
         .map(str::to_owned)
         .with_context(|| format!("no address: {shown}"))
-}
-
-#[test]
-fn a_flooded_frame_arrives_everywhere_once_where_vxlan_is_blocked() -> Result<()> {
-    floods_once(Third::Blocked)
-}
-
-#[test]
-fn a_flooded_frame_arrives_everywhere_once_where_a_peer_does_without_fastpath() -> Result<()> {
-    floods_once(Third::Unwilling)
-}
-
-#[test]
-fn a_flooded_frame_arrives_everywhere_once_where_the_relay_is_on_fastpath_with_both_ends()
--> Result<()> {
-    floods_once(Third::Fast)
 }
 
 #[test]
