@@ -17,7 +17,7 @@ OPTIMISED := $(or $(WEFT_BIN),$(TARGET)/release/weft)
 CARGO_TEST := MAKEFLAGS= RUST_LIB_BACKTRACE=0 $(CARGO) test --no-fail-fast
 RUN_TESTS := $(CARGO_TEST) $(TESTED)
 PROGRESS := tests/scripts/progress.sh
-IN_PARALLEL := --no-print-directory --keep-going --jobs=3 --output-sync
+IN_PARALLEL := --no-print-directory --keep-going --jobs=2 --output-sync
 # Tests on real hosts mostly wait, so more of them run at once than there are CPUs.
 THREADS ?= 10
 # The first seed of the generated tests after the second tier. Every run has new ones.
@@ -95,7 +95,7 @@ test: setup-test
 ## tier 2, before a merge: also every real-host test and the long simulations
 test-all: setup-test-all test
 	@$(MAKE) --no-print-directory tested
-	@$(MAKE) $(IN_PARALLEL) slow-on-hosts slow-others slow-units
+	@$(MAKE) $(IN_PARALLEL) slow-on-hosts slow-others
 
 # Tier 1 loads the machine, so wall-clock limits stay off at night too.
 ### for root: `make test`; then, as an ordinary user, the start of a demo and `make test` again
@@ -160,7 +160,7 @@ archive: setup-package
 packages: setup-package build-release
 	@packages/build.sh
 
-# The parts of each tier run in parallel.
+# Each tier has two halves that run in parallel.
 quick-others:
 	$(CARGO_TEST) $(PLAIN) --lib --bins -- --test-threads=4 $(SLOW_UNITS:%=--skip=%)
 
@@ -174,11 +174,8 @@ slow-on-hosts:
 slow-others:
 	RAYON_NUM_THREADS=1 $(RUN_TESTS) $(addprefix --test=,$(SLOW_OTHERS)) -- \
 	  --quiet --test-threads=1 --skip=at_scale_
+	$(CARGO_TEST) $(PLAIN) --lib -- --quiet --test-threads=1 $(SLOW_UNITS)
 	$(CARGO_TEST) $(PLAIN) --doc -- --quiet
-
-# These run in virtual time, so they can do with the CPU time that the real hosts leave.
-slow-units:
-	chrt --idle 0 env $(CARGO_TEST) $(PLAIN) --lib -- --quiet $(SLOW_UNITS)
 
 tested: setup-test-all
 	$(CARGO) build $(TESTED) \
