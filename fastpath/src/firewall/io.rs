@@ -320,9 +320,16 @@ impl Firewall {
         }
     }
 
+    /// Reads a table, unless it is missing or has no base chain. Base chains come in a second
+    /// transaction, so a router that dies between the two leaves a table that sees no packet.
+    fn table_in_effect(&self, table_id: &TableId) -> Result<Option<Table>, Error> {
+        let has_base_chain = |table: &Table| table.chains.values().any(|one| one.base.is_some());
+        Ok(self.observe(table_id)?.table.filter(has_base_chain))
+    }
+
     /// Returns the source filter in the kernel.
     pub(crate) fn source_filter(&self) -> Option<Table> {
-        self.observe(&filter::table_id(&self.bridge)).ok()?.table
+        self.table_in_effect(&filter::table_id(&self.bridge)).ok()?
     }
 
     /// Whether the source filter in the kernel is that of an exposed host. A missing one is not.
@@ -339,8 +346,8 @@ impl Firewall {
 
     /// Whether the kernel has rules that enforce policies. Returns `true` if it cannot be read.
     pub fn has_policy_rules(&self) -> bool {
-        match self.observe(&frames_table_id(&self.bridge)) {
-            Ok(found) => found.table.is_some(),
+        match self.table_in_effect(&frames_table_id(&self.bridge)) {
+            Ok(found) => found.is_some(),
             Err(_) => true,
         }
     }
