@@ -193,3 +193,30 @@ impl fmt::Display for Abbreviated<'_> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Hook, Rule, TableState};
+
+    #[test]
+    fn a_half_created_table_sees_no_packet_until_it_is_complete() {
+        let mut desired = Table::default();
+        let rules = vec![Rule::new("all").jump("evaluate")];
+        desired.add_chain("forward", Hook::Forward.filter(0, rules));
+        let rules = [Rule::new("reply").ct_reply().accept()];
+        desired.add_chain("evaluate", Chain::regular(rules));
+
+        // The first writer dies after one transaction.
+        let mut kernel = TableState::default();
+        for survived in [1, 3] {
+            let changes = Table::plan_parts(Some(&desired), kernel.table.as_ref(), "test", "");
+            for transaction in &transactions(&changes)[..survived] {
+                transaction.iter().for_each(|change| kernel.after(change));
+                let table = kernel.table.as_ref().unwrap();
+                assert!(!table.has_base_chain() || *table == desired, "{table:?}");
+            }
+        }
+        assert_eq!(kernel.table, Some(desired));
+    }
+}

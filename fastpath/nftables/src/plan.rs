@@ -165,10 +165,14 @@ impl Table {
     }
 
     /// Describes the first difference that needs a full replacement: table flags, a set's type, a
-    /// chain's hook, or an unexpected set that cannot be removed by itself.
+    /// chain's hook, an unexpected set that cannot be removed by itself, or a half-created table.
     fn incompatibility(&self, desired: &Self) -> Option<String> {
         if self.flags != desired.flags {
             return self.difference(desired);
+        }
+        // Added one by one, its base chains would for a moment jump to chains that are still empty.
+        if !self.has_base_chain() && desired.has_base_chain() {
+            return Some("it has no base chain".to_owned());
         }
         for (name, set) in &self.sets {
             if !desired.sets.contains_key(name) && is_entangled(set) {

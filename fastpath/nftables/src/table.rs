@@ -125,6 +125,12 @@ impl Table {
     pub fn add_set(&mut self, name: impl Into<String>, set: Set) {
         self.sets.insert(name.into(), set);
     }
+
+    /// Whether the table sees any packet. A new table gets its base chains in a second transaction,
+    /// so a process that dies between the two leaves a table without them.
+    pub fn has_base_chain(&self) -> bool {
+        self.chains.values().any(|chain| chain.base.is_some())
+    }
 }
 
 /// A chain of rules.

@@ -320,11 +320,9 @@ impl Firewall {
         }
     }
 
-    /// Reads a table, unless it is missing or has no base chain. Base chains come in a second
-    /// transaction, so a router that dies between the two leaves a table that sees no packet.
+    /// Reads a table, unless it is missing or half-created.
     fn table_in_effect(&self, table_id: &TableId) -> Result<Option<Table>, Error> {
-        let has_base_chain = |table: &Table| table.chains.values().any(|one| one.base.is_some());
-        Ok(self.observe(table_id)?.table.filter(has_base_chain))
+        Ok(self.observe(table_id)?.table.filter(Table::has_base_chain))
     }
 
     /// Returns the source filter in the kernel.
