@@ -1,7 +1,7 @@
 //! Policies are cluster state: they apply on every host, outlive the host they were applied on, and
 //! report what they deny.
 
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::process::Command;
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use weft_tests::problems::{Code, follow_remedy, wait_ended, wait_problem};
 use weft_tests::process::Process;
 use weft_tests::timing::{Mode, median};
 use weft_tests::traffic::{ECHO_PORT, Echo, Flow, reaches, udp_round_trip, wait_reaches};
-use weft_tests::{Container, Fabric, Host, deadline, ensure_in_time, host, scenario};
+use weft_tests::{Container, Fabric, Host, deadline, ensure_in_time, host, kernel, scenario};
 
 const SECOND: Duration = Duration::from_secs(1);
 const SOON: Duration = Duration::from_secs(10);
@@ -172,6 +172,44 @@ fn a_host_that_was_offline_has_the_policies_for_its_first_container_and_revives_
                 status["published"][0].is_null() && status["egress"][0]["host"].is_string()
             })?;
         }
+        Ok(())
+    })
+}
+
+/// The state of a crash between the two transactions that create the policy tables.
+#[test]
+fn a_restarted_candidate_keeps_no_policy_table_that_lacks_its_base_chains() -> Result<()> {
+    scenario(|fabric| {
+        let (mut hosts, [web, ..]) = two_hosts(fabric)?;
+        apply(fabric, &hosts[0], WEB)?;
+        hosts[0].expect(&["publish", "10.99.0.50:80", "web:80"])?;
+        let _server = web.netns().run(|| Ok(TcpListener::bind("0.0.0.0:80")?))?;
+        let candidate = hosts[1].netns().clone();
+        let backend = SocketAddr::from((web.address(), 80));
+        let connects =
+            || candidate.run(|| Ok(TcpStream::connect_timeout(&backend, SECOND / 2).is_ok()));
+        deadline::until_true("the backend's host trusts the candidate", SOON, || {
+            Ok(hosts[0].netns().filters()?.contains("published port"))
+        })?;
+        // An orderly stop saves the peers' records, from which the next run knows the backend.
+        hosts[1].terminate()?;
+        for (family, chain) in [
+            ("inet", "forward"),
+            ("inet", "output"),
+            ("bridge", "forward"),
+        ] {
+            let chain = format!("chain {family} weftpolicy-weft {chain}");
+            kernel::nft(&candidate, &format!("flush {chain}; delete {chain}"))?;
+        }
+        deadline::until_true("nothing filters the candidate", SOON, connects)?;
+
+        // Without an answer, the router waits as long as it can before it replaces kept rules.
+        hosts[0].freeze()?;
+        hosts[1].launch(&[])?;
+        hosts[1].wait_ready()?;
+        let rules = candidate.filters()?;
+        ensure!(rules.contains("to a backend"), "{rules}");
+        ensure!(!connects()?, "the candidate reaches an isolated backend");
         Ok(())
     })
 }
