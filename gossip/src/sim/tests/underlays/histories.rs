@@ -105,10 +105,11 @@ impl Cluster {
             assert!(is_quiet, "sessions keep moving after {change:?}");
             for (&(one, two), path) in pairs.iter().zip(&mut paths) {
                 // Only one end may have the new path on probation. The move counts once it is done.
-                if self.path(one, two) != self.path(two, one) {
+                let new = self.addresses(one, two);
+                let mixes_versions = new.is_some_and(|[one, two]| one.is_ipv6() != two.is_ipv6());
+                if mixes_versions || self.path(one, two) != self.path(two, one) {
                     continue;
                 }
-                let new = self.addresses(one, two);
                 let Some(old) = std::mem::replace(path, new) else {
                     continue;
                 };
@@ -283,6 +284,11 @@ fn a_path_that_both_ends_have_named_stays_when_one_forgets_it() {
     for seed in [1_798_904_883, 1_798_904_888] {
         assert_eq!(find_violation(seed), None);
     }
+}
+
+#[test]
+fn a_move_to_the_other_ip_version_counts_once() {
+    assert_eq!(find_violation(1_799_033_788), None);
 }
 
 /// The hub and the first office also have a private line. With every fourth seed, the office names
