@@ -145,6 +145,11 @@ fn a_thin_line_among_five_sites_works_soon_after_an_outage() -> Result<()> {
 }
 
 #[test]
+fn regression_path_changes_do_not_fill_a_thin_line_with_mtu_probes() -> Result<()> {
+    thin_lines(5, 128, [11, 80, 224].into_iter())
+}
+
+#[test]
 fn at_scale_a_thin_line_among_twenty_sites_works_soon_after_an_outage() -> Result<()> {
     // A seed takes minutes, and three cover every queue.
     thin_lines(20, 1000, seeds(0..1).take(3))

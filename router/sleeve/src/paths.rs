@@ -35,6 +35,8 @@ use weft_gossip::PeerName;
 const HIGH_LATENCY: Duration = Duration::from_millis(10);
 /// The maximum size of the chunk header of an unfragmented frame, in bytes.
 const MAX_FRAME_HEADER: usize = 3 + VNET_HEADER;
+/// The longest delay of MTU discovery after a path change that follows an outage, in milliseconds.
+const SEARCH_JITTER: u64 = 30_000;
 
 /// All measured paths to one peer.
 pub(crate) struct MeasuredPaths {
@@ -192,14 +194,23 @@ impl MeasuredPaths {
     /// Selects the path for frames. Unless its MTU has just been checked, discovery restarts,
     /// because the MTU may have decreased unnoticed while the path was unused. Frames travel in
     /// small datagrams until a larger size is confirmed, which takes one RTT.
+    ///
+    /// After an outage, many peers change paths at once. Together their probes would overflow a
+    /// thin line, and that loss would change the paths again. So each pair has its own delay.
     pub(crate) fn use_path(&mut self, path: Option<Path>, addresses: &PeerAddresses, now: Instant) {
         let changed = self.used() != path;
         self.arrange(path, addresses, now);
-        if let Some(used) = self.in_use()
-            && changed
-            && used.mtu.is_stale(now)
-        {
+        let last_outage = self.last_outage;
+        let jitter = (self.me.as_u64() ^ self.peer.as_u64()) % SEARCH_JITTER;
+        let Some(used) = self.in_use().filter(|_| changed) else {
+            return;
+        };
+        if used.mtu.is_stale(now) {
             used.search_mtu(now);
+        }
+        if let Some(time) = last_outage {
+            used.mtu.pace_from(time);
+            used.mtu.delay_search(Duration::from_millis(jitter), now);
         }
     }
 

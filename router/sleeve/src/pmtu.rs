@@ -179,6 +179,13 @@ impl PathMtu {
         self.paced_until = time + PACED_FOR;
     }
 
+    /// Delays the next probe of a paced search. A large datagram ends the delay.
+    pub(crate) fn delay_search(&mut self, delay: Duration, now: Instant) {
+        if self.phase == Phase::Searching && self.is_paced(now) {
+            self.next = Some((now + delay).min(self.paced_until));
+        }
+    }
+
     fn is_paced(&self, now: Instant) -> bool {
         (self.busy_until..self.paced_until).contains(&now)
     }

@@ -8,8 +8,10 @@ use crate::{
     keys::KeyLimits,
     packet::Kind,
     path::{Path, PathState},
+    pmtu,
     relay::RelayHeader,
 };
+use proptest::prelude::*;
 use std::{net::SocketAddr, time::Duration};
 use weft_gossip::Psk;
 
@@ -95,6 +97,72 @@ fn the_mtu_of_a_relayed_path_is_that_of_its_narrowest_hop() {
         panic!("the path works")
     };
     assert!((1020..=1028).contains(&mtu), "{mtu}");
+}
+
+/// Nodes 0 and 2 are in different sites. Their link has failed, and node 0 has moved to the detour
+/// through node 1, which carries IP packets of up to `limit` bytes. If the detour `was_used`, it
+/// had a larger MTU then.
+fn detour_after_outage(limit: u16, was_used: bool) -> Net {
+    let mut net = Net::mesh(3);
+    let detour = path(&[1]);
+    let measure = Command::Measure {
+        peer: name(2),
+        paths: vec![DIRECT, detour],
+        other_site: true,
+    };
+    net.command(0, measure);
+    if was_used {
+        net.use_path(0, 2, Some(detour));
+        net.run(SECOND * 2);
+        net.use_path(0, 2, Some(DIRECT));
+    }
+    net.run(SECOND * 2);
+    net.wire = Box::new(move |from, to, bytes| {
+        if from + to == 2 || bytes.len() + 28 > limit.into() {
+            Fate::Lost
+        } else {
+            Fate::Arrives
+        }
+    });
+    net.run(SECOND * 10);
+    assert_eq!(net.state(0, 2, DIRECT), PathState::Down);
+    net.use_path(0, 2, Some(detour));
+    net
+}
+
+fn has_found(net: &Net, limit: u16) -> bool {
+    let near_limit = limit - pmtu::STEP..=limit;
+    matches!(net.state(0, 2, path(&[1])), PathState::Up { mtu, .. } if near_limit.contains(&mtu))
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(24))]
+
+    #[test]
+    fn after_an_outage_large_frames_do_not_wait_for_the_mtu_of_a_detour(
+        limit in 1280_u16..=1500,
+        was_used: bool,
+        idle in 0_u32..40,
+    ) {
+        let mut net = detour_after_outage(limit, was_used);
+        net.run(SECOND * idle);
+        for mark in 0..20 {
+            let sent = frame(mac(0), mac(2), 1464, mark);
+            net.capture(0, &sent);
+            net.run(MILLI * 100);
+            prop_assert!(net.frames(2).last() == Some(&sent), "frame {mark} is lost");
+        }
+        prop_assert!(has_found(&net, limit));
+    }
+}
+
+#[test]
+fn after_an_outage_the_mtu_of_an_idle_detour_is_found_within_half_a_minute() {
+    for was_used in [false, true] {
+        let mut net = detour_after_outage(1500, was_used);
+        net.run(SECOND * 31);
+        assert!(has_found(&net, 1500));
+    }
 }
 
 /// Ends the batch. Returns the next hop, the datagram size and the bytes of each GSO run.
