@@ -127,6 +127,23 @@ fn attaching_again_changes_nothing_and_a_changed_address_is_changed() {
 }
 
 #[test]
+fn a_container_sends_from_its_address_whatever_the_prefix_length() {
+    let host = host(&desired_state());
+    let container = Namespace::new();
+    for length in [12, 31, 32] {
+        let mut link = link("c1", 1);
+        link.addresses = vec![format!("10.32.0.1/{length}").parse().unwrap()];
+        attach(&host, &container, &link).unwrap();
+        let source = container.run(|| {
+            let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
+            socket.connect("10.32.0.2:7000").unwrap();
+            socket.local_addr().unwrap().ip()
+        });
+        assert_eq!(source, Ipv4Addr::new(10, 32, 0, 1), "/{length}");
+    }
+}
+
+#[test]
 fn a_default_route_of_another_interface_stays() {
     let host = host(&desired_state());
     let container = Namespace::new();

@@ -246,15 +246,23 @@ pub(super) fn marked_address(index: u32, address: IpNet) -> AddressMessage {
         // Use link scope: every host has the same probe and link-local addresses, so the kernel
         // must never select one as a source address.
         message.header.scope = AddressScope::Link;
-    } else if address.addr().is_ipv4() && address.prefix_len() == 32 {
-        // Nor must it select the SNAT address, not even for multicast.
-        message.header.scope = AddressScope::Host;
     }
     if address.addr().is_ipv6() {
         // IPAM guarantees that our addresses are unique, so skip duplicate address detection.
         message
             .attributes
             .push(AddressAttribute::Flags(AddressFlags::Nodad));
+    }
+    message
+}
+
+/// The same for a link of the host. There, a single address is the SNAT address, which the kernel
+/// must never select as a source, not even for multicast.
+fn host_address(index: u32, address: IpNet) -> AddressMessage {
+    let mut message = marked_address(index, address);
+    let is_global = message.header.scope == AddressScope::Universe;
+    if is_global && address.addr().is_ipv4() && address.prefix_len() == 32 {
+        message.header.scope = AddressScope::Host;
     }
     if address.prefix_len() == 128 {
         // IPv6 has no host scope, but avoids a deprecated address as a source (RFC 6724).
@@ -297,7 +305,7 @@ async fn add_address(kernel: &Kernel, link: &str, index: u32, address: IpNet) ->
         .address()
         .add(index, address.addr(), address.prefix_len())
         .replace();
-    *request.message_mut() = marked_address(index, address);
+    *request.message_mut() = host_address(index, address);
     let object = format!("address {address} on {link}");
     let result = ask(&object, "add", request.execute()).await;
     result.map_err(explain_address)
