@@ -135,7 +135,7 @@ pub fn policy_table<'a>(bridge: &BridgeName, enforcement: &'a Enforcement) -> Ow
 pub fn vip_tables<'a>(bridge: &'a BridgeName, vips: &'a DesiredVips) -> [OwnTable<'a>; 3] {
     let ingress = |kind: IngressTable| {
         table(Component::VipRules, kind.table_id(bridge), move |found| {
-            kind.plan(vips, found)
+            kind.plan(vips, bridge, found)
         })
     };
     [

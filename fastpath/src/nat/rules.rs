@@ -156,7 +156,7 @@ fn published() -> Chain {
 }
 
 /// Returns the rule that masquerades connections with the hairpin label.
-pub(crate) fn masquerade_hairpin() -> Rule {
+fn masquerade_hairpin() -> Rule {
     Rule::new("masquerade so that replies return here")
         .oifgroup(GROUP)
         .ct_label(HAIRPIN)

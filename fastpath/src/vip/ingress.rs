@@ -17,8 +17,8 @@
 //!     ct label set 121 dnat to 10.40.0.7:8443                         on another host
 //!   }
 //!   chain postrouting {
-//!     oifgroup <ours> ct label 121 snat to 10.32.0.2 fully-random
-//!     oifgroup <ours> ct label 126 masquerade fully-random
+//!     oifname <bridge> ct label 121 snat to 10.32.0.2 fully-random
+//!     oifname <bridge> ct label 126 masquerade fully-random
 //!   }
 //!   chain input { ip daddr @closed4 meta l4proto != icmp fib daddr type local goto closed }
 //!   chain closed { ct direction reply accept; drop }
@@ -53,7 +53,6 @@ use super::{Backend, DesiredVips};
 use crate::MacAddr;
 use crate::names::{BridgeName, GROUP, table_name};
 use crate::nat::Protocol;
-use crate::nat::rules::masquerade_hairpin;
 use crate::pipeline::{self, BaseChain, FORWARDED, HAIRPIN};
 
 const WHAT: &str = "VIP ingress";
@@ -84,9 +83,14 @@ impl IngressTable {
 
     /// Returns the changes that bring this ingress table in the kernel (`found`) to the desired
     /// state.
-    pub(crate) fn plan(self, vips: &DesiredVips, found: Option<&Table>) -> Vec<TableChange> {
+    pub(crate) fn plan(
+        self,
+        vips: &DesiredVips,
+        bridge: &BridgeName,
+        found: Option<&Table>,
+    ) -> Vec<TableChange> {
         let wanted = match self {
-            Self::Persistent => (!vips.closed.is_empty()).then(|| persistent(vips)),
+            Self::Persistent => (!vips.closed.is_empty()).then(|| persistent(vips, bridge)),
             Self::WithRouter => {
                 let mut backends = vips.ingress.values().flatten();
                 let needs_router = backends.any(|backend| backend.needs_router);
@@ -99,17 +103,19 @@ impl IngressTable {
     }
 }
 
-fn persistent(vips: &DesiredVips) -> Table {
+fn persistent(vips: &DesiredVips, bridge: &BridgeName) -> Table {
     let hooks = [pipeline::VIPS_IN, pipeline::VIPS_OUT];
     let mut table = translations(vips, hooks, |backend| !backend.needs_router);
+    // Another cluster on this host has the same labels and the same link group.
+    let to_bridge = |comment: &'static str| Rule::new(comment).oifname(bridge.as_str());
     let snat = vips.snat_addresses.iter().map(|address| {
-        Rule::new("to another host")
-            .oifgroup(GROUP)
+        to_bridge("to another host")
             .nfproto(IpVersion::of(*address))
             .ct_label(FORWARDED)
             .snat_random_to(*address)
     });
-    let postrouting = snat.chain([masquerade_hairpin()]).collect();
+    let hairpin = to_bridge("masquerade so that replies return here").ct_label(HAIRPIN);
+    let postrouting = snat.chain([hairpin.masquerade()]).collect();
     table.add_chain("postrouting", pipeline::VIP_SNAT.with(postrouting));
 
     let mut to_closed = Vec::new();

@@ -77,6 +77,14 @@ impl Host {
         })
     }
 
+    /// Returns this host once more, for the router of a second cluster, with its own state.
+    ///
+    /// # Errors
+    /// When its directory cannot be created.
+    pub fn again(&self, name: &str) -> Result<Self> {
+        Self::new(name, self.netns.clone(), self.addresses.clone(), &self.home)
+    }
+
     /// The nickname its router gets.
     pub fn name(&self) -> &str {
         &self.name

@@ -155,3 +155,34 @@ fn without_ipam_a_policy_admits_the_bridge_address_as_the_remedy_says() -> Resul
         lab.source().map(drop)
     })
 }
+
+#[test]
+fn two_clusters_on_a_host_each_use_their_own_snat_address() -> Result<()> {
+    scenario(|fabric| {
+        let lab = Lab::new(fabric, "10.32.0.0/12", &[])?;
+        lab.admit(fabric, &["10.99.1.0/24"])?;
+        lab.hosts[0].expect(&PUBLISH)?;
+        let source = lab.source()?;
+
+        let mut others = [lab.hosts[0].again("other1")?, lab.hosts[1].again("other2")?];
+        let flags = "--bridge weft2 --port 7783 --vxlan-port 7784 --range 10.48.0.0/12 \
+                     --metrics none --no-dns";
+        let peers = [1, 0].map(|peer| format!("{}:7783", others[peer].address()));
+        for (other, peer) in others.iter_mut().zip(&peers) {
+            other.launch(&Vec::from_iter(flags.split(' ').chain([peer.as_str()])))?;
+        }
+        host::settle(&mut others)?;
+        let mut shop = fabric.container("shop")?;
+        let _greeter = Greeter::start(shop.netns(), "shop")?;
+        others[1].attach_with(&mut shop, &["--name", "shop"])?;
+        others[0].expect(&["publish", "10.99.1.51:443", "shop:8443"])?;
+
+        for client in [&lab.outside, &lab.hosts[0]] {
+            let seen = wait_greeting(client.netns(), ([10, 99, 1, 51], 443), |_| true)?.client;
+            ensure!(seen != source, "{seen}");
+            let seen = wait_greeting(client.netns(), INGRESS, |_| true)?.client;
+            ensure!(seen == source, "{seen}");
+        }
+        Ok(())
+    })
+}
