@@ -46,6 +46,9 @@ const PACKET_COST: usize = 900;
 /// Gbit/s. A value a quarter as large halves the RTT under load, but costs about 7 % of the
 /// throughput.
 pub(crate) const BATCH_COST: usize = 512 << 10;
+/// The least memory that a packet takes from a worker's budget, in bytes. One from a new source
+/// also allocates two queues, which a flood from random sources would otherwise get for free.
+const PACKET_MEMORY: usize = 1536;
 /// The cost that a queue may send per round: one GSO frame, or as many small packets as can be
 /// coalesced into one.
 const QUANTUM: usize = 64 << 10;
@@ -104,6 +107,8 @@ pub(crate) struct FlowQueue {
 struct Queued {
     packet: Packet,
     cost: usize,
+    /// The bytes that count against the memory limit.
+    memory: usize,
     since: Instant,
 }
 
@@ -164,6 +169,7 @@ impl FlowQueue {
         let cost = cost(packet.bytes.len()) * copies;
         self.bypass_cost += cost;
         let queued = Queued {
+            memory: packet.memory().max(PACKET_MEMORY),
             packet,
             cost,
             since: now,

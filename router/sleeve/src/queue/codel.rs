@@ -42,7 +42,7 @@ enum State {
 impl Codel {
     fn pop_front(&mut self) -> Option<Queued> {
         let queued = self.packets.pop_front()?;
-        self.memory -= queued.packet.memory();
+        self.memory -= queued.memory;
         Some(queued)
     }
 
@@ -91,7 +91,7 @@ impl Discipline for Codel {
     type Key = ();
 
     fn push(&mut self, (): (), queued: Queued) {
-        self.memory += queued.packet.memory();
+        self.memory += queued.memory;
         self.packets.push_back(queued);
     }
 
@@ -101,6 +101,7 @@ impl Discipline for Codel {
                 mut packet,
                 cost,
                 since,
+                ..
             } = self.pop_front()?;
             if self.should_signal(now.saturating_duration_since(since), now) {
                 if !packet.mark() {

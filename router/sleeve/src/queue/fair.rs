@@ -30,7 +30,7 @@ impl<Q: Discipline, const QUANTUM: usize> Discipline for Fair<Q, QUANTUM> {
     type Key = (u64, Q::Key);
 
     fn push(&mut self, (key, inner): Self::Key, queued: Queued) {
-        self.memory += queued.packet.memory();
+        self.memory += queued.memory;
         let active = self.queues.entry(key).or_insert_with(|| {
             self.new.push_back(key);
             Active::default()

@@ -87,6 +87,7 @@ impl Shaper {
         let key = packet.classify(&mut self.hasher);
         let cost = packet.bytes.len() + OVERHEAD;
         let queued = Queued {
+            memory: packet.memory(),
             packet,
             cost,
             since: now,

@@ -135,6 +135,7 @@ fn signals(packet: &Packet, delay: u32) -> [Vec<u32>; 2] {
             Queued {
                 packet: packet.clone(),
                 cost: 1,
+                memory: 1,
                 since: now,
             },
         );
@@ -186,6 +187,16 @@ fn a_burst_of_60_ms_at_4_gbit_loses_nothing() {
     (0..500).for_each(|port| queue.push(packet(1, port % 8, 60_000), now));
     let out = pop(&mut queue, 100, now);
     assert_eq!((out.packets.len(), out.dropped.len()), (500, 0));
+}
+
+#[test]
+fn a_flood_of_small_packets_keeps_no_more_of_them_than_one_of_full_size() {
+    let [small, full] = [8, 1400].map(|length| {
+        let (mut queue, now) = (queue(), now());
+        (0..40_000).for_each(|port| queue.push(packet(1, port % 8, length), now));
+        pop(&mut queue, 100, now).packets.len()
+    });
+    assert!((15_000..full + 2000).contains(&small), "{small} and {full}");
 }
 
 fn workers(count: usize) -> Vec<FlowQueue> {
