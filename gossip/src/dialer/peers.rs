@@ -354,7 +354,8 @@ impl Dialer {
             .get(key)
             .filter(|candidate| candidate.attempt.is_none())?;
         let peer = candidate.peer.and_then(|peer| self.peers.get(&peer));
-        let prefers_relay = peer.is_some_and(|peer| peer.prefers_relay);
+        // Only links between sites give way. The peer may since have moved to this site.
+        let prefers_relay = key.is_quic() && peer.is_some_and(|peer| peer.prefers_relay);
         if prefers_relay && candidate.cost.is_untrusted_tunnel() && !self.is_named(key) {
             return None;
         }

@@ -480,3 +480,16 @@ fn a_restarted_gateway_awaits_a_silent_line_but_backs_off_with_a_wrong_secret() 
     assert!(last_wait("timed out".into()) <= SECOND);
     assert!(last_wait(ConnectionError::Secret) > 40 * SECOND);
 }
+
+#[test]
+fn a_relayed_gateway_that_moves_to_this_site_is_dialled_over_the_tunnel() {
+    let now = origin();
+    let tunnel = Cost(160);
+    assert!(tunnel.is_untrusted_tunnel());
+    let mut dialer = Dialer::new(lower());
+    dialer.prefer_relay(higher(), true, now);
+    for (target, is_dialled) in [(Target::quic(address(2)), false), (dial_target(2), true)] {
+        dialer.learn(higher(), &[(target, tunnel)], true, &mut entropy(), now);
+        assert_eq!(dialer.due().is_some(), is_dialled);
+    }
+}
