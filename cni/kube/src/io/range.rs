@@ -153,6 +153,8 @@ impl RangeController {
                 let address = one.address?.as_sockaddr_in()?.ip();
                 Ipv4Net::with_netmask(address, one.netmask?.as_sockaddr_in()?.ip()).ok()
             })
+            // An address that a former network plugin has left behind has no route.
+            .filter(|address| routes.contains(&address.trunc()))
             .collect();
         for node in nodes.values() {
             for address in [node.internal, node.external] {
