@@ -55,9 +55,12 @@ pub(super) fn read(paths: &[PathBuf], namespace: Option<&str>) -> anyhow::Result
 
     let mut has_empty_export = false;
     for file in &files {
-        let documents = documents(&cluster_entry::read_text(file)?).context(shown(file))?;
-        // A failed command in a pipe produces nothing, and `--prune` would delete its policies.
-        if paths.contains(file) && documents.iter().all(Value::is_null) {
+        let text = cluster_entry::read_text(file)?;
+        let documents = documents(&text).context(shown(file))?;
+        // A failed command produces nothing, and `--prune` would delete its policies. A file in a
+        // directory may have only comments.
+        let is_empty = documents.iter().all(Value::is_null);
+        if is_empty && (paths.contains(file) || text.trim().is_empty()) {
             anyhow::bail!("{}: {NO_POLICY}", shown(file));
         }
         let added = input.manifest.extend(&documents, namespace);
@@ -158,6 +161,7 @@ spec:
             ("app/old/web.yaml", YAML),
             ("cache", &cache),
             ("empty", ""),
+            ("generated/db.yaml", "\n"),
         ];
         let input = read_among(&files, &["cache", "app", "app/web.yml"], None).unwrap();
         let names = input.manifest.policies.iter().map(|one| one.name.as_str());
@@ -168,6 +172,7 @@ spec:
         for (paths, expected) in [
             (["app", "app/old"], "web.yml: NetworkPolicy web"),
             (["app", "empty"], "empty: contains no NetworkPolicy"),
+            (["app", "generated"], "db.yaml: contains no NetworkPolicy"),
             (["app", "missing"], "cannot read"),
             (["app/pod.yaml", "app/pod.yaml"], "no NetworkPolicy"),
         ] {
