@@ -99,7 +99,8 @@ impl ReportedDrops {
         let message = "packets for containers are dropped: this host routes them to another \
                        interface than the bridge";
         let remedy = "find the cause with `ip rule` and `ip route show table all`, and remove it, \
-                      or add a `throw` route for the container range to its table";
+                      or add a `throw` route for the container range to its table; if there is \
+                      none, a program has bound its socket to a NIC, as `ping -I` does";
         Some(Problem::error(
             Code::RouteOverlap,
             &host.nickname,
