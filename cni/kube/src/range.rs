@@ -59,6 +59,12 @@ impl Networks {
         candidates().find(|range| is_free(*range, &avoided))
     }
 
+    /// Whether a former network plugin has left this address on the node: it is in `clusterCIDR`,
+    /// and none of the node's `routes` leads to its network.
+    pub fn is_leftover(&self, address: Ipv4Net, routes: &[Ipv4Net]) -> bool {
+        self.proxy.is_some_and(|pods| pods.contains(&address)) && !routes.contains(&address.trunc())
+    }
+
     /// Returns an error if the service CIDR overlaps this range.
     pub fn collision(&self, range: Ipv4Net) -> Option<Problem> {
         let services = self
@@ -298,6 +304,15 @@ mod tests {
             assert_eq!(cluster.choose(&[], &[covering]), cluster.proxy);
             assert_ne!(cluster.choose(&[covering], &[covering]), cluster.proxy);
         }
+    }
+
+    #[test]
+    fn only_an_unrouted_address_in_the_range_of_kube_proxy_is_a_leftover() {
+        let cluster = networks("10.96.0.0/12", "10.244.0.0/16");
+        let routes = [net("10.244.1.0/24")];
+        assert!(cluster.is_leftover(net("10.244.2.0/32"), &routes));
+        assert!(!cluster.is_leftover(net("10.244.1.1/24"), &routes));
+        assert!(!cluster.is_leftover(net("10.33.0.1/32"), &routes));
     }
 
     #[track_caller]

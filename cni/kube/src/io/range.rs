@@ -147,14 +147,14 @@ impl RangeController {
         let table =
             std::fs::read_to_string("/proc/net/route").context("cannot read /proc/net/route")?;
         let routes = range::routes(&table, &self.bridge);
+        let networks = self.networks().await?;
         let mut taken: Vec<_> = nix::ifaddrs::getifaddrs()?
             .filter(|one| one.interface_name != self.bridge)
             .filter_map(|one| {
                 let address = one.address?.as_sockaddr_in()?.ip();
                 Ipv4Net::with_netmask(address, one.netmask?.as_sockaddr_in()?.ip()).ok()
             })
-            // An address that a former network plugin has left behind has no route.
-            .filter(|address| routes.contains(&address.trunc()))
+            .filter(|address| !networks.is_leftover(*address, &routes))
             .collect();
         for node in nodes.values() {
             for address in [node.internal, node.external] {
@@ -163,7 +163,7 @@ impl RangeController {
                 }
             }
         }
-        let chosen = self.networks().await?.choose(&taken, &routes);
+        let chosen = networks.choose(&taken, &routes);
         chosen.context(
             "every default pod range overlaps the service CIDR, a node address or a route of this \
              node: set WEFT_RANGE",
