@@ -13,7 +13,8 @@ export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER="$runner"
 namespace_ioctls="other_files_are_refused_by_name the_callers_own_namespace
   a_missing_namespace_is_reported containers::io::attach::"
 neighbour_tables="the_limit_of_the_neighbour_table"
-socket_options="io::dataplane:: each_lane_leaves_from_a_port the_threads_share_the_senders"
+socket_options="io::dataplane:: each_lane_leaves_from_a_port the_threads_share_the_senders
+  only_distant_addresses_reach"
 for name in $namespace_ioctls $neighbour_tables $socket_options; do
   set -- "$@" --skip "$name"
 done
