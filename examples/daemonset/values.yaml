@@ -1,7 +1,7 @@
 # The image of all containers. Set a digest (sha256:…) to pin it regardless of the tag.
 image:
   repository: weft.invalid/weft
-  tag: "0.1.0"
+  tag: "0.2.0"
   digest: ""
   pullPolicy: IfNotPresent
 
