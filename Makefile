@@ -193,7 +193,7 @@ image: setup-package
 	@examples/daemonset/build.sh
 
 # ARCHS=x86_64: only for this architecture.
-### archives, packages and images for x86-64 and ARM64, in target/dist; docs/releasing.md
+### archives, packages and images for x86-64 and ARM64, in target/dist; docs/testing.md
 release: setup-package
 	@packages/release.sh $(ARCHS)
 
@@ -325,7 +325,7 @@ e2e-package: tested
 
 # MODES="k3s helm": only these. Needs micromamba, which installs Kubernetes into
 # ~/.cache/weft-kubernetes (WEFT_KUBERNETES).
-### the DaemonSet on real clusters; docs/kubernetes-testing.md
+### the DaemonSet on real clusters; docs/testing.md
 e2e-kubernetes: tested
 	@tests/kubernetes/install.sh $(MODES)
 	@tests/kubernetes/e2e.sh $(MODES)

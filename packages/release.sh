@@ -1,6 +1,6 @@
 #!/bin/sh
 # release.sh [ARCH...]: builds all release artifacts into target/dist, by default for x86_64 and
-# aarch64. docs/releasing.md lists them.
+# aarch64. docs/testing.md lists them.
 #   ONLY_ARCHIVE=1   builds only the archive
 set -eu
 cd "$(dirname "$0")/.."

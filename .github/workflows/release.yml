@@ -1,4 +1,4 @@
-# A tag such as v0.1.0 makes a release, with the commands that docs/releasing.md describes. Started
+# A tag such as v0.1.0 makes a release, with the commands that docs/testing.md describes. Started
 # by hand on a branch, the workflow builds and tests everything and publishes nothing.
 name: release
 

@@ -34,7 +34,7 @@ db=$(sed -n 's#^\(10\.[0-9.]*\)/.*#\1#p' /run/said)
 says_room
 
 # The kernel creates an entry before it sends the first frame, so even a port that drops every frame
-# cannot stop a container from filling the table. That is why docs/threat-model.md promises no fair
+# cannot stop a container from filling the table. That is why tests/attacks.md promises no fair
 # share of it.
 ip netns exec greedy tc qdisc add dev eth0 root pfifo limit 0
 # shellcheck disable=SC2016

@@ -1,10 +1,10 @@
 #!/bin/bash
-# wireguard.sh WEFT: the recipe for fastpath over WireGuard in docs/encryption.md, also with the
+# wireguard.sh WEFT: the recipe for fastpath over WireGuard in docs/security.md, also with the
 # tunnel down. It needs WireGuard in the kernel, so it runs only in the virtual machine of run.sh.
 set -euo pipefail
 [ -e /run/command ] || { echo "wireguard.sh: start it through run.sh" >&2 && exit 2; }
 weft=$1
-recipe=$(sed -n '/^## Fastpath over WireGuard/,$p' "$(dirname "$0")/../../docs/encryption.md")
+recipe=$(sed -n '/^## Fastpath over WireGuard/,/^## /p' "$(dirname "$0")/../../docs/security.md")
 trap 'echo "FAILED  line $LINENO"; tail -n 30 said ./*.log' ERR
 umask 077
 mkdir /run/tunnel && cd /run/tunnel

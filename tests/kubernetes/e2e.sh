@@ -1,7 +1,7 @@
 #!/bin/bash
 # Tests Weft's DaemonSet on a real cluster. Prints a line for each check, and exits 1 if any fails.
 #
-#   e2e.sh [MODE...]                 for each mode a new cluster; docs/kubernetes-testing.md lists
+#   e2e.sh [MODE...]                 for each mode a new cluster; docs/testing.md lists
 #                                    the modes
 #   e2e.sh up [MODE]                 three nodes with Weft and the pods near and far, which stay
 #                                    until `cluster.sh down`
@@ -224,11 +224,10 @@ checks() ( # in a shell of its own, so that the next mode does not inherit these
     flannel)
       route_private_networks &&
         holds "pods move from Flannel as the guide says, on nodes that route 10.0.0.0/8" \
-          move flannel migrate-from-flannel.md "Migrate a running cluster"
+          move flannel
       ;;
     weave)
-      holds "pods move from Weave as the guide says" \
-        move weave migrate-from-weave.md "Migrate Kubernetes"
+      holds "pods move from Weave as the guide says" move weave
       ;;
   esac
   echo "$passed $failed" >"$K/now/result"

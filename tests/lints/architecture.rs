@@ -492,7 +492,7 @@ fn every_row_of_the_threat_model_names_a_test_function() -> Result<()> {
         }
         None => functions.iter().any(|function| function.as_str() == name),
     };
-    let model = std::fs::read_to_string(root.join("docs/threat-model.md"))?;
+    let model = std::fs::read_to_string(root.join("tests/attacks.md"))?;
     let tables = model.split("\n\n").filter(|part| {
         part.lines()
             .next()

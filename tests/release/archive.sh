@@ -1,7 +1,7 @@
 #!/bin/bash
 # archive.sh [SYSTEM...]: tries the archive of `make release` on systems in which nothing was
 # installed for Weft: busybox, bookworm (Debian 12) and trixie (Debian 13). On each, two hosts talk.
-# Debian boots systemd. There the package is installed, and docs/getting-started.md and the README's
+# Debian boots systemd. There the package is installed, and docs/installation.md and the README's
 # quick starts are typed word for word, each line once; those in clouds only on Debian 12.
 # Needs root, and Linux 5.14.
 set -euo pipefail
@@ -39,7 +39,7 @@ expect() { # HOST COMMAND [SHOWN]
   done < <(plain <<<"${3:-}")
 }
 
-section() { sed -n "/^### $1\$/,/^##/p" README.md; } # HEADING
+section() { sed -En "/^#+ $1\$/,/^##/p" "${2:-README.md}"; } # HEADING [PAGE]
 
 # Types the console blocks of the page on stdin.
 follow() {
@@ -62,6 +62,12 @@ follow() {
     done
     sleep 1 # The reader copies the next line.
   done
+}
+
+# The README's two hosts, and a member.
+quick_start() { # [ADDRESS]: of host1, for the first join
+  follow < <(section 'Linux hosts' | sed "s/weft join -\$/& ${1:-}/")
+  expect host3 'ssh host1 weft token | weft-*/weft join -'
 }
 
 # Every router is a systemd service that never crashed, is healthy, and reaches all others directly.
@@ -154,8 +160,8 @@ cloned_image() {
 
 getting_started() {
   three_hosts_on_a_lan
-  follow <docs/getting-started.md
-  echo "ok      Getting started"
+  follow < <(section 'Set up a cluster' docs/installation.md)
+  echo "ok      Set up a cluster"
 }
 
 # Prints the longest time without a reply from app to db, in milliseconds.
@@ -169,7 +175,7 @@ longest_gap() { # COMMAND: runs on app's host meanwhile
 crash() {
   local restart crash
   three_hosts_on_a_lan
-  follow < <(section 'Linux hosts')
+  quick_start
   restart=$(longest_gap 'systemctl restart weft')
   crash=$(longest_gap 'systemctl kill --kill-whom=main --signal=KILL weft')
   local gaps="traffic pauses for $restart ms in a restart, and for $crash ms after kill -9"
@@ -189,12 +195,12 @@ linux_hosts() {
   boot_each host1 host2 host3
   on host1 'for cpu in $(seq "$(nproc)"); do systemd-run --quiet sha256sum /dev/zero; done'
   # "From outside host1's private network, the first join needs its public address."
-  follow < <(section 'Linux hosts' | sed '0,/weft join -$/s//& 198.51.100.1/')
+  quick_start 198.51.100.1
   expect_mesh 'sleeve to 198.51.100.' host1 host2 host3
   expect host2 'ssh host1 cat /etc/weft/secret | cmp - /etc/weft/secret'
   echo "ok      Linux hosts, behind 1:1 NAT, with a second network and busy CPUs"
 
-  follow < <(section 'Remove a host')
+  follow < <(section 'Remove a host' docs/hosts.md)
   expect_mesh 'sleeve to 198.51.100.' host1 host2
   expect host3 '! { systemctl list-units --all; ip link; ls /usr/local/bin; } | grep weft'
   echo "ok      Remove a host"
@@ -236,11 +242,12 @@ if [ "$1" = compose ]; then shift; exec docker-compose "$@"; fi
 exec /usr/bin/docker "$@"
 END
   done
-  follow < <(section 'Linux hosts')
+  quick_start
   expect host3 'docker run --network weft --dns 169.254.32.53 busybox ping -c 1 app'
-  follow < <(section 'Example: a Compose service behind a VIP')
+  follow < <(section Compose)
+  follow < <(section 'Example: a Compose service behind a VIP' docs/virtual-ips.md)
   expect_mesh 'sleeve to 192.0.2.' host1 host2 host3
-  follow < <(section 'Remove a host')
+  follow < <(section 'Remove a host' docs/hosts.md)
   expect laptop 'for visit in $(seq 10); do curl --fail --max-time 5 192.0.2.50; done'
   echo "ok      a Compose service behind a VIP, on a LAN"
 }
@@ -266,7 +273,7 @@ END
   expect host2 'ip route show default' 'proto dhcp'
   expect host2 'grep ^hosts: /etc/nsswitch.conf' 'resolve [!UNAVAIL=return]'
 
-  follow < <(section 'Linux hosts')
+  quick_start
   expect_mesh 'sleeve to 192.0.2.' host1 host2 host3
   expect host2 'ip netns exec db getent ahostsv4 wiki.example.org' 192.0.2.80
   expect host2 'systemctl start weft-resolved; resolvectl status weft' '-LLMNR -mDNS'
@@ -303,7 +310,7 @@ names_on_the_host() {
   on host1 "echo DNS=192.0.2.3 $apply"
   on host2 "echo FallbackDNS=192.0.2.3 $apply"
   before=$(on host1 "$state")
-  follow < <(section 'Linux hosts')
+  quick_start
   expect host2 "$others"
   expect host3 "$ours"
   for action in true 'systemctl restart systemd-resolved' 'systemctl restart weft' reboot \

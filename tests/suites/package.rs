@@ -115,7 +115,7 @@ fn the_package_has_everything_and_its_parts_fit_together() -> Result<()> {
         "copyright",
         "weft.cdx.json",
         "README.md",
-        "docs/getting-started.md",
+        "docs/installation.md",
         "examples/daemonset/weft.yaml",
     ] {
         ensure!(

@@ -12,7 +12,7 @@ use weft_api::{Attachment, Code, Problem};
 /// How long a pod may have an address but no attachment. Its status lags while it ends, and after a
 /// reboot.
 const GRACE: Duration = Duration::from_secs(10);
-const GUIDE: &str = "docs/migrate-from-flannel.md";
+const GUIDE: &str = "docs/migration.md";
 
 /// The addresses in the status of each pod on this node, by `NAMESPACE/NAME`.
 pub type LocalPods = BTreeMap<String, Box<[IpAddr]>>;

@@ -104,7 +104,7 @@ impl Networks {
             text,
             format!(
                 "set clusterCIDR of kube-proxy to {range}, and restart kube-proxy; while pods \
-                 still use {proxy}, widen it instead, as docs/migrate-from-flannel.md shows"
+                 still use {proxy}, widen it instead, as docs/migration.md shows"
             ),
         ))
     }

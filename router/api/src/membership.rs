@@ -1,7 +1,7 @@
 //! Roles and join tokens.
 //!
 //! "The secret" is the cluster secret: the private key of the cluster's CA, which signs tokens and
-//! members. See `docs/encryption.md`.
+//! members. See `docs/security.md`.
 
 use std::fmt;
 use std::net::SocketAddr;

@@ -9,8 +9,7 @@ use weft_router::config::Config;
 
 /// The name of Weave Net's router, which has the same default ports.
 const WEAVE_ROUTER: &str = "weaver";
-const WEAVE_ADVICE: &str =
-    "give Weft other ports while both run, as docs/migrate-from-weave.md shows";
+const WEAVE_ADVICE: &str = "give Weft other ports while both run, as docs/migration.md shows";
 /// The state of a listening socket in `/proc/net/tcp`.
 const LISTEN: &str = "0A";
 

@@ -90,7 +90,8 @@ fn settings(weft: &Command) -> String {
     };
     format!(
         "\n\
-         Each key of the [config file](../configuration.md) is also a flag of `weft launch`.\n\n\
+         Each key of the [config file](../operations.md#configuration) is also a flag of \
+         `weft launch`.\n\n\
          {}{}",
         table(None),
         SETTINGS

@@ -224,7 +224,7 @@ has_no_test_pod() { ! says weft-test- kubectl get pods --all-namespaces >/dev/nu
 # These lines switch node1. It returns to the old network, and then switches again.
 there_and_back() { # LINE...
   local back
-  mapfile -t back < <(steps migrate-from-flannel.md "Go back")
+  mapfile -t back < <(steps migration.md "Go back")
   follow "$@" && soon host_ports_answer && mix && soon lacks_problem node1 cni-config-shadowed &&
     ! connectivity_test >"$K/now/early" 2>&1 &&
     grep "on another network" "$K/now/early" && soon has_no_test_pod && follow "${back[@]}" &&
@@ -252,12 +252,18 @@ requests() { # [forget]
   done
 }
 
-move() { # NETWORK PAGE HEADING
+changes_for() { # NETWORK: the guide's table of replacements, as a script for sed
+  [ "$1" = flannel ] ||
+    sed -n '/^## Changes for Weave/,/^## /s/^| `\(.*\)` | `\(.*\)` |$/s,\1,\2,g/p' \
+      "$root/docs/migration.md"
+}
+
+move() { # NETWORK
   local at lines attached name all failures
   old_network "$1" && surroundings && soon all_talk && soon host_ports_answer &&
     ready pod -l name=client || return 1
   requests forget >/dev/null 2>&1
-  mapfile -t lines < <(steps "$2" "$3")
+  mapfile -t lines < <(steps migration.md "Migrate Kubernetes" | sed "$(changes_for "$1")")
   for ((at = 0; at < ${#lines[@]}; at++)); do
     case ${lines[at]} in
       *"clusterCIDR/s|$PODS|"*) reports_old_network && follow "${lines[at]}" ;;

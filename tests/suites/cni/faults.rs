@@ -1,5 +1,5 @@
 //! Faults between the runtime, the plugin and the router. Test names begin with the fault's number
-//! in `docs/faults.md`.
+//! in `tests/faults.md`.
 //!
 //! ```text
 //!   c1 … cN ── bridge "weft" ── router of host1        no resource leaks, whichever process is

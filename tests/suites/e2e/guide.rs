@@ -45,12 +45,12 @@ fn follow(page: &str, headings: &[&str], hosts: usize) -> Result<()> {
 
 #[test]
 fn every_command_of_the_first_steps_works_and_prints_what_the_page_shows() -> Result<()> {
-    follow("docs/getting-started.md", &["# Getting started"], 3)
+    follow("docs/installation.md", &["## Set up a cluster"], 3)
 }
 
 #[test]
 fn the_readme_alone_sets_up_containers_that_reach_each_other_by_name() -> Result<()> {
-    follow("README.md", &["### Linux hosts", "### Remove a host"], 3)
+    follow("README.md", &["### Linux hosts"], 2)
 }
 
 #[test]

@@ -1,5 +1,4 @@
-//! Runs the recipes for the secret, line by line from `docs/key-rotation.md` and
-//! `docs/encryption.md`.
+//! Runs the recipes for the secret, line by line from `docs/hosts.md` and `docs/security.md`.
 //!
 //! ```text
 //!   web ── host1 ──┬── host2 ── shop        a policy isolates web, and shop has a VIP
@@ -15,7 +14,7 @@ use crate::membership::{
     SOON, Server, Workload, arrives, cluster, servers, wait_arrives, without_loss,
 };
 
-const GUIDE: &str = "docs/key-rotation.md";
+const GUIDE: &str = "docs/hosts.md";
 const REMOVE_HOST: &str = "Remove a compromised host";
 const ROTATE: &str = "Rotate the cluster secret";
 const ROTATE_WITH_FILES: &str = "Rotate the secret with files";
@@ -69,14 +68,15 @@ fn follow(page: &str, title: &str, hosts: [&Server<'_>; 2]) -> Result<()> {
 fn every_recipe_has_a_test_and_the_security_policy_refers_to_no_other() {
     const SECURITY: &str = include_str!("../../../SECURITY.md");
     let tested = [ROTATE, ROTATE_WITH_FILES];
-    let sections = include_str!("../../../docs/key-rotation.md").split("\n## ");
-    let recipes = sections.filter(|text| text.contains("```console"));
+    let sections = include_str!("../../../docs/hosts.md").split("\n## ");
+    let recipes = sections.filter(|text| text.starts_with("Rotate") && text.contains("```console"));
     assert_eq!(
         Vec::from_iter(recipes.filter_map(|text| text.lines().next())),
         tested
     );
-    let anchors = tested.map(|title| title.to_lowercase().replace(' ', "-"));
-    for link in SECURITY.split("docs/key-rotation.md#").skip(1) {
+    let anchors = [REMOVE_HOST, ROTATE, ROTATE_WITH_FILES]
+        .map(|title| title.to_lowercase().replace(' ', "-"));
+    for link in SECURITY.split("docs/hosts.md#").skip(1) {
         assert!(
             anchors
                 .iter()
@@ -105,7 +105,7 @@ fn rotate(title: &str) -> Result<()> {
                 Ok(!arrives(&stolen, &workload.shop)?)
             })?;
             wait_problem(admin.host(), Code::SecretMismatch)?;
-            follow("docs/hosts.md", REMOVE_HOST, [admin, member])
+            follow(GUIDE, REMOVE_HOST, [admin, member])
         })?;
         thief.wait_refused("other-secret")?;
         admin.wait_healthy()?;
@@ -152,7 +152,7 @@ fn the_secret_can_be_kept_off_all_hosts() -> Result<()> {
         member.join(founder, "")?;
         let workload = Workload::new(founder, [founder, member])?;
         follow(
-            "docs/encryption.md",
+            "docs/security.md",
             "Keep the secret off all hosts",
             [founder, member],
         )?;

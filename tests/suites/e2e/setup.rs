@@ -446,7 +446,7 @@ fn hold_port(machine: &Machine, name: &str, protocol: &str, port: u16) -> Result
 
 #[test]
 fn a_port_in_use_names_its_process_and_for_weave_the_guide() -> Result<()> {
-    const GUIDE: &str = "docs/migrate-from-weave.md";
+    const GUIDE: &str = "docs/migration.md";
     scenario(|fabric| {
         let host = &Machine::several(fabric, 1)?[0];
         for (name, protocol, port) in [

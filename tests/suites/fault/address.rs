@@ -1,4 +1,4 @@
-//! A host's underlay address changes, or its link goes down for a while: E4 in `docs/faults.md`.
+//! A host's underlay address changes, or its link goes down for a while: E4 in `tests/faults.md`.
 //!
 //! ```text
 //!   c1 ── host1 ────┬──── host2 ── c2       host1's address changes, or its cable is pulled out;

@@ -1,4 +1,4 @@
-//! A host whose conntrack table is full: D6 in `docs/faults.md`.
+//! A host whose conntrack table is full: D6 in `tests/faults.md`.
 //!
 //! ```text
 //!   c1 ── host1 ────┬──── host2 ── c2       traffic that must go on

@@ -1,4 +1,4 @@
-//! Faults at the mesh port, on real routers: C1 to C4 of the catalogue (`docs/faults.md`).
+//! Faults at the mesh port, on real routers: C1 to C4 of the catalogue (`tests/faults.md`).
 //!
 //! ```text
 //!   c1 ── host1 ────┬──── host2 ── c2       traffic that must not notice

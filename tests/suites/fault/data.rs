@@ -1,4 +1,4 @@
-//! Faults at the data ports, on real routers: C5 and D1 of the catalogue (`docs/faults.md`).
+//! Faults at the data ports, on real routers: C5 and D1 of the catalogue (`tests/faults.md`).
 //!
 //! ```text
 //!   c1 ── host1 ────┬──── host2 ── c2       traffic that must go on

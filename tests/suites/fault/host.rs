@@ -1,4 +1,4 @@
-//! Faults of the host under a real router: B7, E1 and E3 of the catalogue (`docs/faults.md`).
+//! Faults of the host under a real router: B7, E1 and E3 of the catalogue (`tests/faults.md`).
 //!
 //! One router is frozen for ten seconds, and another is starved of CPU for as long. `WEFT_LONG=60`
 //! makes it 60 seconds.

@@ -1,4 +1,4 @@
-//! Duplicate identities and simultaneous dials: B6 and C6 in `docs/faults.md`.
+//! Duplicate identities and simultaneous dials: B6 and C6 in `tests/faults.md`.
 
 use std::path::Path;
 use std::process::Command;

@@ -1,4 +1,4 @@
-//! Netlink calls that fail intermittently: E7 in `docs/faults.md`.
+//! Netlink calls that fail intermittently: E7 in `tests/faults.md`.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
 //! A router killed at any moment while containers come and go: E1 of the catalogue
-//! (`docs/faults.md`).
+//! (`tests/faults.md`).
 //!
 //! ```text
 //!   c1 … c6 ── host1 ──── host2       two workers attach and detach on host1, whose router is

@@ -1,4 +1,4 @@
-//! A router that lacks a capability or hits a resource limit: E2 in `docs/faults.md`.
+//! A router that lacks a capability or hits a resource limit: E2 in `tests/faults.md`.
 //!
 //! The router is started through `setpriv` to drop capabilities, and through `prlimit` to set
 //! limits.

@@ -1,5 +1,5 @@
 //! Fault injection on real routers. Each test name begins with the number of its fault in
-//! `docs/faults.md`.
+//! `tests/faults.md`.
 
 mod address;
 mod alone;

@@ -1,4 +1,4 @@
-//! Many routers on one machine: B14 and T15 (`docs/faults.md`).
+//! Many routers on one machine: B14 and T15 (`tests/faults.md`).
 //!
 //! 25 routers, or `WEFT_ROUTERS` (at most 250). Each has its own host on one segment, with the
 //! first two as targets.

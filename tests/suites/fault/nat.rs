@@ -1,5 +1,5 @@
 //! NAT rebinding: a NAT on the path suddenly maps a host to another address. This is C7 in
-//! `docs/faults.md`.
+//! `tests/faults.md`.
 //!
 //! ```text
 //!   c1 ── host1 ── seg0 ── fabric ── seg1 ── host2 ── c2

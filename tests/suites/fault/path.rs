@@ -1,4 +1,4 @@
-//! The underlay's MTU changes under running TCP: D3 of the catalogue (`docs/faults.md`).
+//! The underlay's MTU changes under running TCP: D3 of the catalogue (`tests/faults.md`).
 //!
 //! ```text
 //!   silent:  host1 (c1) ──┬── host2 (c2)   fastpath

@@ -1,4 +1,4 @@
-//! Faults of the disk under a real router: B8 and B9 of the catalogue (`docs/faults.md`).
+//! Faults of the disk under a real router: B8 and B9 of the catalogue (`tests/faults.md`).
 
 use std::net::Ipv4Addr;
 use std::time::Duration;

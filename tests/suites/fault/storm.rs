@@ -1,4 +1,4 @@
-//! Broadcast storms and MAC flooding from a container: D7 and D8 in `docs/faults.md`.
+//! Broadcast storms and MAC flooding from a container: D7 and D8 in `tests/faults.md`.
 //!
 //! ```text
 //!   evil ─┐

@@ -30,7 +30,7 @@ pub(crate) struct Sighting {
     is_vxlan: bool,
 }
 
-/// What Weft cannot prevent. All but the last two excuse plaintext, and `docs/encryption.md` lists
+/// What Weft cannot prevent. All but the last two excuse plaintext, and `docs/security.md` lists
 /// them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Exemption {

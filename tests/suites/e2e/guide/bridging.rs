@@ -1,4 +1,4 @@
-//! The physical LAN of `docs/bridging.md`.
+//! The physical LAN of `docs/overlay.md`.
 //!
 //! ```text
 //!   host1 ══ sleeve ══ host2 ── web
@@ -26,7 +26,7 @@ echo avahi:x:0:0::/:/bin/false >> /etc/passwd; echo avahi:x:0: >> /etc/group"#;
 
 #[test]
 fn two_hosts_join_a_lan_without_a_loop_and_carry_mdns_and_dds() -> Result<()> {
-    let steps = page::section("docs/bridging.md", "## Join a physical LAN")?;
+    let steps = page::section("docs/overlay.md", "## Join a physical LAN")?;
     scenario(|fabric| {
         let mut machines = Vec::new();
         for (name, segments) in [("host1", &[0, 1][..]), ("host2", &[0, 1]), ("robot", &[1])] {

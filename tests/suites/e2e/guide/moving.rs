@@ -61,7 +61,7 @@ fn containers_move_from_weave() -> Result<()> {
         shell(&hosts[0], "docker run web && weave attach web")?;
         shell(&hosts[1], "docker run db && weave attach db")?;
         let mut db = "10.32.2.2";
-        for step in page::section("docs/migrate-from-weave.md", "## Migrate a running cluster")? {
+        for step in page::section("docs/migration.md", "## Migrate plain hosts from Weave Net")? {
             step.follow(&hosts)?;
             step.follow(&hosts)?;
             if step.command == "weave reset" {

@@ -16,10 +16,11 @@ const COMPOSE_FILE: &str = include_str!("../../../../examples/docker/compose.yam
 
 #[test]
 fn the_compose_project_of_the_readme_is_behind_one_vip_and_has_egress() -> Result<()> {
-    let mut steps = page::section("README.md", "### Linux hosts")?;
+    let quick_start = page::section("README.md", "### Linux hosts")?;
+    let mut steps = page::section("README.md", "### Compose")?;
     steps.extend(page::section(
-        "README.md",
-        "### Example: a Compose service behind a VIP",
+        "docs/virtual-ips.md",
+        "## Example: a Compose service behind a VIP",
     )?);
     scenario(|fabric| {
         // Declared first, so that the machines end before their cgroups are removed.
@@ -38,6 +39,10 @@ fn the_compose_project_of_the_readme_is_behind_one_vip_and_has_egress() -> Resul
             "docker network create -o com.docker.network.bridge.name=docker_gwbridge \
              docker_gwbridge",
         )?;
+        for step in &quick_start {
+            step.follow(&hosts)?;
+        }
+        shell(&hosts[2], "ssh host1 weft token | weft-*/weft join -")?;
         for step in &steps {
             let is_outside = step.host.as_deref() == Some("laptop");
             step.follow(if is_outside {
