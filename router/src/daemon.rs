@@ -46,7 +46,7 @@ use crate::api::io::server::{Callers, IncomingCall};
 use crate::config::{Config, InterfaceName, KernelConfig};
 use crate::containers::io::detached::Detached;
 use crate::containers::io::snooper::Snooper;
-use crate::io::{capabilities, clock, or_never, signals, trim_heap};
+use crate::io::{capabilities, clock, forbid_core_dumps, or_never, signals, trim_heap};
 use crate::node::{Node, Output};
 use crate::peers::datapath::Size;
 use crate::reconcile::io::bridge::BridgeClaim;
@@ -98,6 +98,7 @@ const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(30);
 /// error that only an administrator can fix is a [`ConfigError`](crate::config::ConfigError); see
 /// [`check`].
 pub fn run(config: Config, source: ConfigSource) -> anyhow::Result<()> {
+    forbid_core_dumps();
     let mut paths = vec![config.state_dir.as_path(), config.socket.as_path()];
     paths.extend(source.files.iter().map(|file| file.as_path()));
     // Capabilities are per thread, so this precedes the first thread.

@@ -9,14 +9,14 @@ pub(crate) mod directory;
 pub mod signals;
 #[expect(
     unsafe_code,
-    reason = "the allocator; nothing else in this crate is unsafe"
+    reason = "the allocator and a resource limit; nothing else in this crate is unsafe"
 )]
 mod sys;
 #[cfg(test)]
 pub(crate) mod testing;
 
 pub use sys::WipedMemory;
-pub(crate) use sys::trim_heap;
+pub(crate) use sys::{forbid_core_dumps, trim_heap};
 
 /// Awaits an optional future. With `None`, never completes.
 pub(crate) async fn or_never<T>(event: Option<impl Future<Output = T>>) -> T {

@@ -1,5 +1,5 @@
-//! Memory: a global allocator that wipes what is freed, and trimming. All `unsafe` code of this
-//! crate is here.
+//! Memory: a global allocator that wipes what is freed, trimming, and keeping it out of core dumps.
+//! All `unsafe` code of this crate is here.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 
@@ -40,4 +40,23 @@ pub(crate) fn trim_heap() {
     unsafe {
         libc::malloc_trim(0);
     }
+}
+
+/// Keeps the cluster secret, the session keys and the containers' frames out of core dumps; see
+/// core(5).
+///
+/// `PR_SET_DUMPABLE` would do it in one call, but also closes `/proc/PID` to all who lack
+/// `CAP_SYS_PTRACE`. `weft init` and `weft doctor` read it, also in containers.
+pub(crate) fn forbid_core_dumps() {
+    // The kernel ignores the limit for a dump to a pipe, except 1, which aborts it. That is also
+    // too small for a file.
+    let limit = libc::rlimit {
+        rlim_cur: 1,
+        rlim_max: 1,
+    };
+    // SAFETY: `limit` outlives the call. It fails only if the hard limit is 0 already.
+    unsafe { libc::setrlimit(libc::RLIMIT_CORE, &raw const limit) };
+    // A handler that gets a dump all the same finds no memory in it. The write is denied only to a
+    // process that is not dumpable.
+    let _ = std::fs::write("/proc/self/coredump_filter", "0");
 }

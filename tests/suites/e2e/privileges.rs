@@ -1,9 +1,10 @@
-//! The router runs with the capabilities that it needs, and no others.
+//! The router runs with the capabilities that it needs, and no others, and leaves no core dump.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use nix::sys::signal::Signal;
 use weft_tests::host::{attach_each, mesh};
 use weft_tests::scenario;
 use weft_tests::traffic::wait_reaches;
@@ -57,6 +58,30 @@ fn a_router_that_root_starts_drops_its_other_capabilities() -> Result<()> {
                 .collect();
             ensure!(found == [expected], "{field} {found:x?}");
         }
+        Ok(())
+    })
+}
+
+#[test]
+fn a_router_that_aborts_leaves_no_core_dump() -> Result<()> {
+    scenario(|fabric| {
+        let mut host = fabric.host("host1")?;
+        let directory = fabric.home().join("crashes");
+        std::fs::create_dir(&directory)?;
+        let with_dumps = r#"cd "$0" && ulimit -S -c "$(ulimit -H -c)" && exec "$@""#;
+        host.set_under(&["sh", "-c", with_dumps, &directory.to_string_lossy()]);
+        host.set_secret("kept off the disk");
+        host.launch(&[])?;
+        host.wait_ready()?;
+
+        // This machine may send dumps to a handler, which the test cannot see.
+        let router = host.process()?;
+        let filter = std::fs::read_to_string(format!("/proc/{}/coredump_filter", router.pid()))?;
+        ensure!(u64::from_str_radix(filter.trim(), 16)? == 0, "{filter}");
+
+        router.signal(Signal::SIGABRT)?;
+        router.wait(Duration::from_secs(60))?;
+        ensure!(std::fs::read_dir(&directory)?.count() == 0, "it has dumped");
         Ok(())
     })
 }
