@@ -34,7 +34,7 @@ forbids() { # WORD SPEC
 }
 
 ip link set lo up
-"$weft" launch --state-dir /run/ipvs 2>/run/ipvs.log &
+"$weft" launch --secret-file none --state-dir /run/ipvs 2>/run/ipvs.log &
 eventually "$weft" expose
 for container in friend stranger server; do
   ip netns add $container

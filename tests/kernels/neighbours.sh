@@ -25,7 +25,7 @@ says_full() { [ -n "$(remedy)" ]; }
 says_room() { "$weft" status -o json >/dev/null && [ -z "$(remedy)" ]; }
 refused() { awk 'NR == 2 { print $NF }' /proc/net/stat/arp_cache; }
 
-"$weft" launch --state-dir /run/neighbours 2>/run/neighbours.log &
+"$weft" launch --secret-file none --state-dir /run/neighbours 2>/run/neighbours.log &
 for container in greedy web db; do
   ip netns add $container
   eventually "$weft" attach $container

@@ -62,6 +62,6 @@ echo "192.0.2.1 first.example" >>/etc/hosts
 weft-docker --help >/dev/null
 weft connectivity-test --help >/dev/null
 echo '{"cniVersion":"1.0.0"}' | CNI_COMMAND=VERSION weft-net | grep -q supportedVersions
-talk fastpath
+talk fastpath --secret-file none
 talk sleeve --secret-file /tmp/secret
 talk sleeve --secret-file /tmp/secret --capture pcap

@@ -281,8 +281,8 @@ fn config(
 }
 
 /// Returns the keys in the secret file, or else in `secret`, the value of `WEFT_SECRET`.
-/// `None` means that no secret is configured, and `Keyring::OPEN` that it is off on purpose. Both
-/// run unencrypted, but with `None` the router refuses a state that was made with a secret.
+/// `None` means that no secret is configured, and `Keyring::OPEN` that it is off on purpose. With
+/// `None`, the router refuses to start.
 fn keyring(file: Option<PathBuf>, secret: Option<String>) -> Result<Option<Keyring>, CliError> {
     let keyring = match (file, secret) {
         (Some(path), _) if path == Path::new(NONE) => Keyring::OPEN,
@@ -617,7 +617,7 @@ mod tests {
     }
 
     #[test]
-    fn state_that_was_made_with_a_secret_needs_it_or_the_word_none() {
+    fn a_launch_needs_a_secret_or_the_word_none() {
         let dir = weft_testbed::Directory::new();
         let config = |flags: &str, secret: Option<&str>| {
             let flags = format!("--nickname h --state-dir {} {flags}", dir.path().display());
@@ -628,14 +628,15 @@ mod tests {
                 .err()
                 .map(|error| error.0)
         };
-        assert_eq!(refusal(""), None);
+        assert!(refusal("").unwrap().contains("`weft secret generate`"));
+        assert_eq!(refusal("--secret-file none"), None);
 
         protection::record(&config("", Some(&Token::Secret.write(&[1; 32])))).unwrap();
-        assert!(refusal("").unwrap().contains("`--secret-file none`"));
+        assert!(refusal("").unwrap().contains("was made with a secret"));
         assert_eq!(refusal("--secret-file none"), None);
 
         protection::record(&config("--secret-file none", None)).unwrap();
-        assert_eq!(refusal(""), None);
+        assert!(refusal("").unwrap().contains("`weft secret generate`"));
     }
 
     #[test]

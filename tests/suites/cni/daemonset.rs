@@ -125,6 +125,7 @@ fn node<'a>(containerd: &'a Containerd, host: &Host, peer: &Host) -> Result<Node
         ("WEFT_PEERS", peer.address().to_string()),
         ("WEFT_NICKNAME", host.name().to_owned()),
         ("WEFT_SOCKET", socket),
+        ("WEFT_SECRET_FILE", "none".to_owned()),
     ]
     .map(|(key, value)| (key.to_owned(), value))
     .to_vec();

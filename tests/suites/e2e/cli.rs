@@ -265,6 +265,33 @@ fn a_range_that_overlaps_a_route_of_the_host_is_refused() -> Result<()> {
 }
 
 #[test]
+fn a_launch_without_a_secret_is_refused_unless_it_turns_encryption_off() -> Result<()> {
+    scenario(|fabric| {
+        let mut host = fabric.host("host1")?;
+        host.unset_secret();
+        let before = host.netns().snapshot()?;
+        let state = host.state_dir().display().to_string();
+        let state = ["--state-dir", &state];
+        for flags in [&[][..], &["--check"], &["--service"]] {
+            let outcome = host.launch_refused(&[&state, flags].concat())?;
+            one_clear_line(&outcome, 2, "no 'secret-file'")?;
+            ensure!(
+                outcome.stderr.contains("`weft init`") && outcome.stderr.contains("none"),
+                "{outcome:?}"
+            );
+        }
+        ensure!(
+            host.netns().snapshot()? == before,
+            "a refused launch changed the host"
+        );
+        host.launch(&["--secret-file", "none"])?;
+        host.wait_ready()?;
+        ensure!(host.status()?["encryption"] == false);
+        Ok(())
+    })
+}
+
+#[test]
 fn a_malformed_launch_exits_2_and_touches_nothing() -> Result<()> {
     scenario(|fabric| {
         let host = fabric.host("host1")?;

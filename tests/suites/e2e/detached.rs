@@ -23,7 +23,7 @@ fn with_router(test: fn(&Machine) -> Result<()>) -> Result<()> {
         let host = &Machine::several(fabric, 1)?[0];
         run(
             host,
-            "ip netns add web; ip netns add db; weft launch &> /run/log &",
+            "ip netns add web; ip netns add db; weft launch --secret-file none &> /run/log &",
         )?;
         wait_for(host, "weft prime")?;
         test(host)
@@ -144,7 +144,8 @@ fn a_reset_keeps_the_resolver_files_of_another_router() -> Result<()> {
         run(
             host,
             &format!(
-                "ip netns add second; ip -n second link set lo up; {second} launch &> /run/log2 &"
+                "ip netns add second; ip -n second link set lo up
+                {second} launch --secret-file none &> /run/log2 &"
             ),
         )?;
         wait_for(host, &format!("{second} prime"))?;

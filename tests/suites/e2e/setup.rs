@@ -455,7 +455,12 @@ fn a_port_in_use_names_its_process_and_for_weave_the_guide() -> Result<()> {
             ("exporter", "tcp", 6782),
         ] {
             let pid = hold_port(host, name, protocol, port)?;
-            for (command, code) in [("init", 1), ("launch", 1), ("status", 3), ("doctor", 1)] {
+            for (command, code) in [
+                ("init", 1),
+                ("launch --secret-file none", 1),
+                ("status", 3),
+                ("doctor", 1),
+            ] {
                 let said = weft(host, command, "", code)?;
                 ensure!(
                     said.contains(name) && said.contains(&format!("pid {pid})")),

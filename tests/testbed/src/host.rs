@@ -43,6 +43,8 @@ pub struct Host {
     log: PathBuf,
     binary: Option<PathBuf>,
     secret: Option<String>,
+    /// Whether a launch without a secret turns encryption off, without which it is refused.
+    is_open: bool,
     capture: Option<String>,
     clock: i64,
     under: Vec<String>,
@@ -68,6 +70,7 @@ impl Host {
             log,
             binary: None,
             secret: None,
+            is_open: true,
             capture: None,
             clock: 0,
             under: Vec::new(),
@@ -130,9 +133,10 @@ impl Host {
         self.secret = Some(secret.lines().map(made).collect::<Vec<_>>().join("\n"));
     }
 
-    /// Gives later launches no secret.
+    /// Makes later launches omit the secret, without turning encryption off.
     pub fn unset_secret(&mut self) {
         self.secret = None;
+        self.is_open = false;
     }
 
     /// Sets the capture method (`--capture`) for later launches, through its environment variable.
@@ -190,10 +194,7 @@ impl Host {
             .arg("--state-dir")
             .arg(self.state_dir());
         weft.args(arguments);
-        match &self.secret {
-            Some(secret) => weft.env("WEFT_SECRET", secret),
-            None => weft.env_remove("WEFT_SECRET"),
-        };
+        self.pass_secret(&mut weft);
         if let Some(capture) = &self.capture {
             weft.env("WEFT_CAPTURE", capture);
         }
@@ -207,10 +208,22 @@ impl Host {
     /// When it has not ended within ten seconds.
     pub fn launch_refused(&self, arguments: &[&str]) -> Result<Outcome> {
         let mut weft = self.named(Command::new(self.binary()?));
-        weft.arg("launch")
-            .args(arguments)
-            .envs(self.secret.iter().map(|secret| ("WEFT_SECRET", secret)));
+        weft.arg("launch").args(arguments);
+        self.pass_secret(&mut weft);
         self.netns.execute(&mut weft, "", Duration::from_secs(10))
+    }
+
+    /// Gives a launch the secret, or else turns encryption off. A `--secret-file` among its
+    /// arguments overrides both.
+    fn pass_secret(&self, weft: &mut Command) {
+        match &self.secret {
+            Some(secret) => weft.env("WEFT_SECRET", secret),
+            None => weft.env_remove("WEFT_SECRET"),
+        };
+        // The variable would override the config file of a host that is set up.
+        if self.secret.is_none() && self.is_open && !self.is_set_up() {
+            weft.env("WEFT_SECRET_FILE", "none");
+        }
     }
 
     /// The `weft` command with this host's environment, clock offset and wrapper.

@@ -1,7 +1,7 @@
-//! Remembers that a router has run with a secret, so that a launch which omits the setting does not
-//! silently turn off encryption and let any machine join.
+//! Keeps a launch that omits the secret from running unencrypted, where any machine could join.
 //!
-//! The mark is an empty file. Unlike an entry in the state, it outlasts a damaged state file.
+//! A router that has run with a secret leaves a mark, because it needs that secret and not a new
+//! one. The mark is an empty file. Unlike an entry in the state, it outlasts a damaged state file.
 
 use super::{StoreError, remove, sync_directory, write};
 use crate::config::{Config, ConfigError};
@@ -9,20 +9,27 @@ use crate::config::{Config, ConfigError};
 /// The name of the mark.
 pub(in crate::store) const SECRET: &str = "needs-secret";
 
-/// Checks that the configuration sets a secret, or turns it off on purpose, if the state was made
-/// with one.
+/// Checks that the configuration sets a secret, or turns encryption off on purpose.
 ///
 /// # Errors
-/// Names the setting that is missing.
+/// Names the setting that is missing, and both of its forms.
 pub fn check(config: &Config) -> Result<(), ConfigError> {
-    if config.secret.is_none() && config.state_dir.join(SECRET).exists() {
+    if config.secret.is_some() {
+        return Ok(());
+    }
+    if config.state_dir.join(SECRET).exists() {
         return Err(ConfigError(format!(
             "the state in {} was made with a secret, but none is configured: set --secret-file as \
              before, or `--secret-file none` to turn encryption off and let any machine join",
             config.state_dir.display()
         )));
     }
-    Ok(())
+    Err(ConfigError(
+        "the settings have no 'secret-file', so any machine could join: run `weft init` or `weft \
+         join`, or set --secret-file to a file from `weft secret generate`; to run unencrypted, \
+         set `--secret-file none`"
+            .to_owned(),
+    ))
 }
 
 /// Records whether a secret is now in force.

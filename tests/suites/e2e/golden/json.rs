@@ -36,7 +36,7 @@ const POLICY: &str = r#"{"apiVersion": "networking.k8s.io/v1", "kind": "NetworkP
 const STEPS: &[(usize, &str, &str)] = &[
     (0, "version", "weft version"),
     (0, "secret-generate", "weft secret generate"),
-    (0, "launch", "weft launch --check"),
+    (0, "launch", "weft launch --check --secret-file none"),
     (0, "doctor.no-router", "weft doctor"),
     (0, "init", "weft init"),
     (0, "token", "weft token"),

@@ -49,7 +49,7 @@ fn two_hosts_join_a_lan_without_a_loop_and_carry_mdns_and_dds() -> Result<()> {
             shell(
                 host,
                 &format!(
-                    "weft launch --no-fastpath {} &> weft.log &",
+                    "weft launch --secret-file none --no-fastpath {} &> weft.log &",
                     peer.host().address()
                 ),
             )?;
