@@ -1,4 +1,4 @@
-# A tag such as v0.1.0 makes a release, with the commands that docs/testing.md describes. Started
+# A tag such as v0.2.0 makes a release, with the commands that docs/testing.md describes. Started
 # by hand on a branch, the workflow builds and tests everything and publishes nothing.
 name: release
 
@@ -22,11 +22,11 @@ jobs:
       # The tests make namespaces, and containerd cannot keep its layers on an overlay.
       options: --privileged --volume /tmp
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
         with:
           fetch-depth: 0 # the tests of upgrades build the baseline, an earlier commit
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@add3a49764cedee8ee24e82dfde87f5bc2914462 # v2.0.7
+      - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
       - name: The tag names the version in Cargo.toml
         if: github.ref_type == 'tag'
         run: grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
@@ -38,7 +38,7 @@ jobs:
       - name: The x86-64 files are still those that were tested
         working-directory: target/dist
         run: sha256sum --check ../tested.sha256
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         if: failure()
         with:
           name: evidence
@@ -46,13 +46,13 @@ jobs:
             target/gate/*.log
             target/gate/dump
           if-no-files-found: ignore
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: dist
           path: target/dist
           if-no-files-found: error
       - run: make docs
-      - uses: actions/upload-pages-artifact@v3
+      - uses: actions/upload-pages-artifact@v5
         with:
           path: target/site
 
@@ -71,10 +71,10 @@ jobs:
       GH_TOKEN: ${{ github.token }}
       REGISTRY: ${{ vars.REGISTRY }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
         with:
           persist-credentials: false
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with:
           name: dist
           path: target/dist
@@ -88,12 +88,12 @@ jobs:
           digest=$(grep -o -m 1 'sha256:[0-9a-f]*' target/dist/weft.yaml)
           printf 'name=%s\ndigest=%s\n' "$name" "$digest" >>"$GITHUB_OUTPUT"
       - name: Attest the image
-        uses: actions/attest-build-provenance@v2
+        uses: actions/attest-build-provenance@v4
         with:
           subject-name: ${{ steps.image.outputs.name }}
           subject-digest: ${{ steps.image.outputs.digest }}
       - name: Attest the files
-        uses: actions/attest-build-provenance@v2
+        uses: actions/attest-build-provenance@v4
         with:
           subject-path: |
             target/dist/weft*
@@ -111,4 +111,4 @@ jobs:
       id-token: write
     environment: github-pages
     steps:
-      - uses: actions/deploy-pages@v4
+      - uses: actions/deploy-pages@v5
