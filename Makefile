@@ -233,7 +233,7 @@ e2e-chaos: tested
 # SEEDS=1: how many. SCENARIO=FILE: a printed scenario instead.
 NETWORKS = WEFT_SEED=$(SEED) $(if $(SCENARIO),WEFT_SCENARIO=$(abspath $(SCENARIO)))
 NETWORKS_TEST = $(if $(SCENARIO),recorded_,generated_)
-### 200 generated networks, whose real packets must keep five laws; docs/testing.md
+### 200 generated networks, whose real packets must keep five laws; tests/README.md
 e2e-networks: tested
 	$(NETWORKS) WEFT_SEEDS=$(or $(SEEDS),200) \
 	  $(RUN_TESTS) --test=networks -- --nocapture $(NETWORKS_TEST)
@@ -247,7 +247,7 @@ e2e-networks-kernel: tested
 	  --test=networks -- --nocapture $(NETWORKS_TEST)
 
 # SEEDS=1: how many.
-### 50 generated hosts that are in use, before and after Weft; docs/testing.md
+### 50 generated hosts that are in use, before and after Weft; tests/README.md
 e2e-used-hosts: tested
 	WEFT_SEED=$(SEED) WEFT_SEEDS=$(or $(SEEDS),50) RAYON_NUM_THREADS=4 \
 	  $(RUN_TESTS) --test=e2e -- --nocapture used_host::

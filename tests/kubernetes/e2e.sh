@@ -1,7 +1,7 @@
 #!/bin/bash
 # Tests Weft's DaemonSet on a real cluster. Prints a line for each check, and exits 1 if any fails.
 #
-#   e2e.sh [MODE...]                 for each mode a new cluster; docs/testing.md lists
+#   e2e.sh [MODE...]                 for each mode a new cluster; tests/README.md lists
 #                                    the modes
 #   e2e.sh up [MODE]                 three nodes with Weft and the pods near and far, which stay
 #                                    until `cluster.sh down`

@@ -33,7 +33,7 @@ use_system() { # [--installed] SYSTEM [PACKAGE...]
     install /dev/stdin "$new/sbin/init" <<<$'#!/bin/sh\nsleep 3600 & wait'
   else
     mmdebstrap --quiet "${options[@]}" --include="$packages" "$1" "$new"
-    # docs/testing.md lists every change to a host. Make none that a user would not make.
+    # tests/README.md lists every change to a host. Make none that a user would not make.
     truncate --size=0 "$new/etc/machine-id"
     [ -L "$new/etc/resolv.conf" ] || truncate --size=0 "$new/etc/resolv.conf"
     chroot "$new" sh -ec 'mkdir -p /root/.ssh; cd /root/.ssh

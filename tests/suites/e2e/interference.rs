@@ -6,7 +6,7 @@
 //!                outside                  the default gateway of host1
 //! ```
 //!
-//! With `--nocapture`, these tests print the times in `tests/faults.md`.
+//! With `--nocapture`, these tests print the outages that `tests/faults.md` lists.
 
 #![expect(
     clippy::print_stdout,

@@ -1,4 +1,4 @@
-//! Generated networks on the real kernel. `docs/testing.md` states the five laws that they must
+//! Generated networks on the real kernel. `tests/README.md` states the five laws that they must
 //! keep.
 //!
 //! ```text
