@@ -663,11 +663,17 @@ impl Containers {
         id: &str,
         names: &Names,
         labels: &ContainerLabels,
+        image_labels: &BTreeSet<String>,
         now: Instant,
     ) -> Result<(), ApiError> {
         self.check_is_attached(id)?;
+        let of_image = labels.keys().filter(|key| image_labels.contains(*key));
+        let image_labels: BTreeSet<String> = of_image.cloned().collect();
         for attachment in self.attachments.values_mut().filter(|one| one.key.id == id) {
-            if attachment.names == *names && attachment.labels == *labels {
+            if attachment.names == *names
+                && attachment.labels == *labels
+                && attachment.image_labels == image_labels
+            {
                 continue;
             }
             // An adopted container was found running after the state was lost, and may have
@@ -677,6 +683,7 @@ impl Containers {
                 attachment.mark_named(self.clock.at(now));
             }
             attachment.labels.clone_from(labels);
+            attachment.image_labels.clone_from(&image_labels);
             attachment.names.clone_from(names);
             self.changes.any = true;
         }

@@ -438,6 +438,8 @@ mod tests {
             labels: ContainerLabels::new(),
             health: Health::Ready,
             network: None,
+            is_private: false,
+            networks: Vec::new(),
         }
     }
 

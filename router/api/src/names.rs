@@ -32,8 +32,8 @@ const DOMAIN_LIMIT: usize = 253;
 /// The most full names that a container can have.
 pub const NAMES_LIMIT: usize = 32;
 
-/// What a runtime adds to a container's full names for service discovery. Policies do not depend on
-/// it. All names are in the form that [`dns_name`] returns.
+/// What a runtime adds to a container's full names: its aliases, its health and its networks. All
+/// names are in the form that [`dns_name`] returns.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Registration {
@@ -53,11 +53,47 @@ pub struct Registration {
     /// queries.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_internal: bool,
+    /// Whether `network` is private: it takes connections only from the containers on it. All other
+    /// networks together form the *shared* network.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_private: bool,
+    /// All networks of the container, `network` among them, in the runtime's order. Empty if it has
+    /// only one. At most [`Self::NETWORK_LIMIT`].
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub networks: Vec<String>,
+    /// Whether `network` is private, and another network of the container is not.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub also_shared: bool,
+    /// The runtime's ID of a container with several networks. It has an attachment for each, and
+    /// they all have this value.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub container: Option<String>,
 }
 
 impl Registration {
     /// The most aliases that a container can have.
     pub const ALIAS_LIMIT: usize = 256;
+    /// The most networks that a container can have.
+    pub const NETWORK_LIMIT: usize = 64;
+
+    /// Returns the attachment's network, if that is private.
+    pub fn private_network(&self) -> Option<&str> {
+        self.network.as_deref().filter(|_| self.is_private)
+    }
+
+    /// Returns all networks of the container, in the runtime's order.
+    pub fn container_networks(&self) -> &[String] {
+        if self.networks.is_empty() {
+            self.network.as_slice()
+        } else {
+            &self.networks
+        }
+    }
+
+    /// Whether the container is on the shared network, by this attachment or another.
+    pub fn is_on_shared(&self) -> bool {
+        self.private_network().is_none() || self.also_shared
+    }
 }
 
 /// All names that a runtime has for a container, split into its full names and the fields of its

@@ -166,8 +166,13 @@ pub enum Request {
         /// The complete new labels, as in [`Attach::labels`].
         #[serde(default)]
         labels: ContainerLabels,
+        /// The keys of the labels that come from the container's image. Such a label may isolate
+        /// the container, but grants it nothing.
+        #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+        image_labels: BTreeSet<String>,
     },
-    /// Replace the aliases and the health of an attachment. Answered with `Response::Done`.
+    /// Replace the aliases, the health and the networks of an attachment. Answered with
+    /// `Response::Done`; for a new attachment on a private network, once the kernel isolates it.
     Register {
         /// The id of the attachment.
         id: String,

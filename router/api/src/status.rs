@@ -414,6 +414,12 @@ pub struct Attachment {
     /// The Docker network of the container, once it is [registered](crate::Registration).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<String>,
+    /// Whether `network` is private.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_private: bool,
+    /// All Docker networks of the container, if it has several.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub networks: Vec<String>,
 }
 
 /// Defines an enum whose variants have the same name in JSON and in text output, and which reads

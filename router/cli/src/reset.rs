@@ -168,6 +168,8 @@ mod tests {
             labels: weft_api::ContainerLabels::new(),
             health: weft_api::Health::Ready,
             network: None,
+            is_private: false,
+            networks: Vec::new(),
         };
         let names = vec!["web.shop".to_owned(), "0c97fabc4ac4.shop".to_owned()];
         let in_docker = Attachment {

@@ -143,6 +143,9 @@ pub struct Container {
     pub labels: BTreeMap<String, String>,
     #[prost(message, optional, tag = "4")]
     pub naming: Option<Naming>,
+    /// The positions of the image's labels among the sorted `labels`.
+    #[prost(uint32, repeated, tag = "5")]
+    pub image_labels: Vec<u32>,
 }
 
 /// Its working type is `Registered`.
@@ -157,6 +160,14 @@ pub struct Registration {
     pub health: u32,
     #[prost(bool, tag = "4")]
     pub cannot_serve: bool,
+    #[prost(bool, tag = "5")]
+    pub is_private: bool,
+    #[prost(string, repeated, tag = "6")]
+    pub networks: Vec<String>,
+    #[prost(bool, tag = "7")]
+    pub also_shared: bool,
+    #[prost(string, optional, tag = "8")]
+    pub container: Option<String>,
     #[prost(bool, tag = "20")]
     pub is_internal: bool,
     #[prost(string, repeated, tag = "52")]

@@ -165,6 +165,8 @@ pub struct Attachment {
     pub pod: Option<Pod>,
     #[prost(message, optional, tag = "24")]
     pub registration: Option<crate::record::Registration>,
+    #[prost(string, repeated, tag = "25")]
+    pub image_labels: Vec<String>,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]

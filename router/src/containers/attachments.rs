@@ -8,6 +8,7 @@
 //!
 //! After a crash, the next start uses these states to complete or roll back every link.
 
+use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
@@ -92,7 +93,9 @@ pub struct Attachment {
     pub names: Names,
     /// The labels that policies select on.
     pub labels: ContainerLabels,
-    /// The container's aliases and health.
+    /// The keys of the labels that come from the container's image.
+    pub image_labels: BTreeSet<String>,
+    /// The container's aliases, health and networks.
     pub registration: Registration,
     /// When the names and labels were last set; `None` if they were lost with the state.
     pub named_at: Option<Timestamp>,
@@ -151,6 +154,8 @@ impl Attachment {
             labels: self.labels.clone(),
             health: self.registration.health,
             network: self.registration.network.clone(),
+            is_private: self.registration.is_private,
+            networks: self.registration.networks.clone(),
         }
     }
 

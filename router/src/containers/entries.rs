@@ -23,6 +23,8 @@ pub struct Container {
     pub id: Option<String>,
     /// The labels. Those of a Kubernetes pod come from `weft-kube` instead.
     pub labels: ContainerLabels,
+    /// The keys of the labels that come from the container's image.
+    pub image_labels: BTreeSet<String>,
     /// `None` until Docker has sent the container's names, or until they are recovered after a loss
     /// of state.
     pub naming: Option<Naming>,

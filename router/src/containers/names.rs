@@ -42,6 +42,9 @@ pub(super) fn usable(mut registration: Registration) -> Registration {
     registration.network_only.retain(is_valid);
     registration.network_only.truncate(NAMES_LIMIT);
     registration.network = registration.network.filter(is_valid);
+    registration.networks.retain(is_valid);
+    registration.networks.truncate(Registration::NETWORK_LIMIT);
+    registration.container = registration.container.filter(is_valid);
     registration
 }
 
@@ -142,6 +145,7 @@ fn describe(container: &Attachment, lists_ports: bool) -> Container {
         } else {
             weft_api::ContainerLabels::new()
         },
+        image_labels: container.image_labels.clone(),
         naming: naming(container, lists_ports && has_room),
     }
 }
@@ -226,6 +230,8 @@ fn size(container: &Attachment) -> usize {
         .iter()
         .chain(aliases)
         .chain(&container.registration.network_only)
+        .chain(&container.registration.networks)
+        .chain(&container.registration.container)
         .chain(labels)
         .chain([&container.key.id])
         .chain(pod)

@@ -114,6 +114,7 @@ struct Former<'a> {
     naming: Naming,
     names: names::Names,
     labels: ContainerLabels,
+    image_labels: BTreeSet<String>,
 }
 
 impl<'a> Former<'a> {
@@ -148,6 +149,7 @@ impl<'a> Former<'a> {
             naming: container.naming?,
             names,
             labels: container.labels,
+            image_labels: container.image_labels,
         })
     }
 
@@ -167,6 +169,7 @@ impl<'a> Former<'a> {
         if let Some(Registered { registration, .. }) = self.record.get(&self.mac).readable() {
             attachment.registration = names::usable(registration);
         }
+        attachment.image_labels = self.image_labels;
         attachment.names = self.names;
         attachment.named_at = Some(self.naming.at);
     }

@@ -1,6 +1,8 @@
 //! Converts the entries about containers to and from their Protocol Buffers messages in
 //! `weft-schema`.
 
+use std::collections::BTreeSet;
+
 use weft_api::{Health, PodName, Registration};
 use weft_fastpath::nat::{HostPort, Protocol, PublishedPort};
 use weft_gossip::schema::{Schema, Unreadable};
@@ -14,18 +16,27 @@ impl Schema for Container {
     type Wire = wire::Container;
 
     fn to_wire(&self) -> Self::Wire {
+        let of_image = (0..)
+            .zip(self.labels.keys())
+            .filter(|(_, key)| self.image_labels.contains(*key));
         Self::Wire {
             names: self.names.iter().cloned().collect(),
             id: self.id.clone(),
             labels: self.labels.clone(),
             naming: self.naming.to_wire(),
+            image_labels: of_image.map(|(position, _)| position).collect(),
         }
     }
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
+        let positions = BTreeSet::from_iter(wire.image_labels);
+        let of_image = (0..)
+            .zip(wire.labels.keys())
+            .filter(|(position, _)| positions.contains(position));
         Ok(Self {
             names: wire.names.into_iter().collect(),
             id: wire.id,
+            image_labels: of_image.map(|(_, key)| key.clone()).collect(),
             labels: wire.labels,
             naming: Schema::from_wire(wire.naming)?,
         })
@@ -52,6 +63,10 @@ impl Schema for Registered {
             network_only,
             health,
             is_internal,
+            is_private,
+            networks,
+            also_shared,
+            container,
         } = self.registration.clone();
         let number = HEALTH
             .into_iter()
@@ -65,6 +80,10 @@ impl Schema for Registered {
             health,
             cannot_serve: self.cannot_serve,
             is_internal,
+            is_private,
+            networks,
+            also_shared,
+            container,
         }
     }
 
@@ -80,6 +99,10 @@ impl Schema for Registered {
             network_only,
             cannot_serve,
             is_internal,
+            is_private,
+            networks,
+            also_shared,
+            container,
             ..
         } = wire;
         Ok(Self {
@@ -89,6 +112,10 @@ impl Schema for Registered {
                 network_only,
                 health,
                 is_internal,
+                is_private,
+                networks,
+                also_shared,
+                container,
             },
             cannot_serve,
         })

@@ -41,9 +41,10 @@ impl Containers {
             || registration.health == Health::Unknown
         {
             return Err(ApiError::usage(format!(
-                "cannot register {id}: expected at most {} lowercase DNS names, and a known state \
-                 of health",
-                Registration::ALIAS_LIMIT
+                "cannot register {id}: expected at most {} lowercase DNS names, at most {} \
+                 networks, and a known state of health",
+                Registration::ALIAS_LIMIT,
+                Registration::NETWORK_LIMIT
             )));
         }
         self.check_is_attached(id)?;

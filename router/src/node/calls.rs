@@ -116,7 +116,12 @@ impl Calls<'_> {
                 netns,
                 netns_inode,
             } => self.detach(id.clone(), netns, *netns_inode),
-            Request::SetNames { id, names, labels } => self.set_names(id, names, labels),
+            Request::SetNames {
+                id,
+                names,
+                labels,
+                image_labels,
+            } => self.set_names(id, names, labels, image_labels),
             Request::Register { id, registration } => self.register(id, registration),
             Request::DockerHeartbeat(heartbeat) => Ok(self.note_docker_plugin(heartbeat)),
             Request::DockerNamespaces => Ok(Now(Response::DockerNamespaces(
@@ -333,11 +338,18 @@ impl Calls<'_> {
         Ok(Success::Saved(Response::Done(vec![text])))
     }
 
-    fn set_names(&mut self, id: &str, names: &[String], labels: &ContainerLabels) -> Attempt {
+    fn set_names(
+        &mut self,
+        id: &str,
+        names: &[String],
+        labels: &ContainerLabels,
+        image_labels: &BTreeSet<String>,
+    ) -> Attempt {
         self.local.containers.set_names(
             id,
             &names::checked(names)?,
             &selectable_labels(labels),
+            image_labels,
             self.now,
         )?;
         Ok(Success::Saved(done()))

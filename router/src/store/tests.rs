@@ -130,6 +130,7 @@ fn attachment() -> Attachment {
         since: Timestamp(1_800_000_000_000),
         names: ["web.shop".into()].into(),
         labels: [("tier".into(), "front".into())].into(),
+        image_labels: [].into(),
         registration: weft_api::Registration::default(),
         named_at: Some(Timestamp(1_800_000_000_001)),
         default_route: true,

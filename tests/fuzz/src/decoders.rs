@@ -235,6 +235,7 @@ pub(super) fn requests() -> Vec<Vec<u8>> {
             id: "pod".into(),
             names: vec!["web".into(), "db".into()],
             labels: [("app".into(), "web".into())].into(),
+            image_labels: [].into(),
         },
         Request::Detach {
             id: None,

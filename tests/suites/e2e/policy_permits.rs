@@ -54,6 +54,7 @@ fn send_name(host: &Host, id: &str, name: &str) -> Result<()> {
         id: id.to_owned(),
         names: vec![name.to_owned()],
         labels: ContainerLabels::new(),
+        image_labels: [].into(),
     };
     Ok(Client::new(host.socket()).call(&request).map(drop)?)
 }

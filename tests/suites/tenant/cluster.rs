@@ -155,6 +155,7 @@ impl<'a> Cluster<'a> {
             id: pod_name(slot),
             names,
             labels: weft_api::ContainerLabels::new(),
+            image_labels: [].into(),
         };
         match Client::new(self.hosts[slot % 2].socket()).call(&request) {
             Err(error) if error.code == ErrorCode::NoRouter => Err(error.into()),

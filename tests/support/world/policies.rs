@@ -210,6 +210,7 @@ impl World {
                         id,
                         names,
                         labels: ContainerLabels::new(),
+                        image_labels: [].into(),
                     };
                     self.run_operation(Operation::SendRequest(host, request));
                 }

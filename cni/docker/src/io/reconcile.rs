@@ -106,6 +106,7 @@ impl Inspected {
             network_only: self.names.network_only.clone(),
             health,
             is_internal: self.is_internal,
+            ..Registration::default()
         }
     }
 }
@@ -477,6 +478,7 @@ impl Reconciler {
                 id: attachment.id.clone(),
                 names: names.clone(),
                 labels,
+                image_labels: [].into(),
             };
             self.host.call(request).await?;
             tracing::info!(

@@ -238,6 +238,7 @@ fn containers(golden: &mut Golden) {
             names,
             id: Some("c1".into()),
             labels,
+            image_labels: [].into(),
             naming: Some(naming),
         },
     );
@@ -389,6 +390,35 @@ fn the_names_that_stay_inside_a_network_keep_their_meaning() {
             cannot_serve: false,
         },
     );
+    golden.finish();
+}
+
+#[test]
+fn a_containers_networks_and_the_labels_of_its_image_keep_their_meaning() {
+    let mut golden = Golden::parse(include_str!(
+        "../../../../tests/golden/0.2/entries/networks.txt"
+    ));
+    let registration = weft_api::Registration {
+        network: Some("b".into()),
+        is_private: true,
+        networks: vec!["b".into(), "a".into()],
+        also_shared: true,
+        container: Some("c1".into()),
+        ..Default::default()
+    };
+    let registered = Registered {
+        registration,
+        cannot_serve: false,
+    };
+    golden.entry("networks", &MAC, &registered);
+    let container = Container {
+        names: [].into(),
+        id: None,
+        labels: [("a".into(), "1".into()), ("b".into(), "2".into())].into(),
+        image_labels: ["b".into()].into(),
+        naming: None,
+    };
+    golden.entry("image-labels", &MAC, &container);
     golden.finish();
 }
 

@@ -89,6 +89,7 @@ fn run(bench: &mut Bench, id: &str, name: &str, network: &str, health: Health) {
         id: id.into(),
         names: vec![name.into()],
         labels: ContainerLabels::new(),
+        image_labels: [].into(),
     });
     bench.quiet();
 }

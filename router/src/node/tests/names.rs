@@ -34,6 +34,7 @@ fn named(names: &[&str]) -> Request {
         id: "c1".into(),
         names: names.iter().map(ToString::to_string).collect(),
         labels: [("app".into(), "shop".into())].into(),
+        image_labels: [].into(),
     }
 }
 
@@ -113,6 +114,7 @@ fn containers_with_too_many_labels_are_left_out_whole_and_reported() {
             names: vec![id.clone()],
             id,
             labels,
+            image_labels: [].into(),
         });
         bench.quiet();
     }

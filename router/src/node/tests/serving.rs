@@ -305,6 +305,7 @@ fn the_metrics_follow_the_owner_and_the_backends_of_a_vip() {
         id: "web".into(),
         names,
         labels: weft_api::ContainerLabels::new(),
+        image_labels: [].into(),
     });
     bench.quiet();
     assert!(bench.assert_problem(Code::VipWithoutBackend).is_error());

@@ -155,6 +155,8 @@ pub(crate) fn status() -> Status {
             labels: weft_api::ContainerLabels::new(),
             health: weft_api::Health::Ready,
             network: None,
+            is_private: false,
+            networks: Vec::new(),
         }],
         exposed: vec![],
         confined: false,
