@@ -12,6 +12,8 @@ cp -r Chart.yaml templates uninstall.yaml values.schema.json values.yaml weft.ya
 if [ $# -gt 1 ]; then
   sed -i -e "s#^  repository: .*#  repository: $2#" -e "s#^  tag: .*#  tag: \"$3\"#" \
     -e "s#^  digest: .*#  digest: $4#" "$work/weft/values.yaml"
+  # A value that is null falls back to the manifest.
+  sed -i "s#image: weft.invalid/.*#image: $2:$3@$4#" "$work/weft/weft.yaml"
 fi
 tar -C "$work" --sort=name --mtime="@${SOURCE_DATE_EPOCH:-$(date +%s)}" --owner=0 --group=0 \
   --numeric-owner --mode=u+w,go=u-w -I 'gzip -9n' -cf "$file" weft

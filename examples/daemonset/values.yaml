@@ -1,3 +1,6 @@
+# A value that is null or missing has its default. Only a limit, or an entry of `nodeSelector`, is
+# removed by `null`.
+
 # The image of all containers. Set a digest (sha256:…) to pin it regardless of the tag.
 image:
   repository: weft.invalid/weft
@@ -9,9 +12,10 @@ image:
 imagePullSecrets: []
 
 # Every flag of `weft launch` has an environment variable: WEFT_MTU, WEFT_RANGE,
-# WEFT_TRUSTED_SUBNETS, … `null` unsets one. Changing or rolling back a setting restarts the
-# routers.
+# WEFT_TRUSTED_SUBNETS, … A list is joined with commas. Changing or rolling back a setting restarts
+# the routers.
 settings:
+  # Only `none` turns encryption off. Any machine that reaches a node can then join.
   WEFT_SECRET_FILE: /etc/weft/secret
   # Machines in these subnets may connect to pod addresses through the nodes. Others reach only
   # services and host ports.

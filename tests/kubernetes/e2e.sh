@@ -202,7 +202,7 @@ checks() ( # in a shell of its own, so that the next mode does not inherit these
   . "$K/now/settings"
   case $mode in
     encrypted | clear | dual | native | k3s) three_nodes && { basics; faults; removal; } ;;
-    rke2 | microk8s) three_nodes && { basics; removal; } ;;
+    rke2 | microk8s) value_checks; three_nodes && { basics; removal; } ;;
     crowd)
       three_nodes &&
         holds "no new pod sends a forbidden packet while the API server is slow and refuses" \
@@ -214,7 +214,7 @@ checks() ( # in a shell of its own, so that the next mode does not inherit these
         holds "they have no warning" soon has_no_problem
       ;;
     ipvs) ipvs_checks ;;
-    helm) chart_checks ;;
+    helm) value_checks; chart_checks ;;
     rollout) three_nodes && rollout_checks ;;
     two-clusters) two_clusters_checks ;;
     upstream) upstream_checks ;;

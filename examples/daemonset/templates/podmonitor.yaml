@@ -8,7 +8,7 @@ kind: PodMonitor
 metadata:
   name: weft
   namespace: {{ quote .Release.Namespace }}
-  labels: {{ toJson (default dict .Values.podMonitor.labels) }}
+  labels: {{ include "weft.texts" .Values.podMonitor.labels }}
 spec:
   selector:
     matchLabels: {app.kubernetes.io/name: weft}

@@ -9,18 +9,18 @@ with_setting() { # NAME VALUE: edits a manifest
   sed "s|^\( *\)env: &settings|&\n\1  - {name: $1, value: \"$2\"}|"
 }
 
-# Without the setting that names the secret's file, nothing is encrypted. There, all routers also
-# have a list of peers.
+without_secret() { sed '/WEFT_SECRET_FILE/s|/etc/weft/secret|none|'; } # edits a manifest
+
+# In the modes without encryption, all routers also have a list of peers.
 manifest_from() { # FILE
   with_dirs "$1" |
     sed "s|^  # WEFT_SERVICE_POOL: .*|  WEFT_SERVICE_POOL: \"$LAN.50-$LAN.53, $LAN6:50/127\"|" |
     case $mode in
       encrypted) with_setting WEFT_THREADS 4 ;; # as on a node with four CPUs
       # This is the first node itself.
-      clear) with_setting WEFT_PEERS 172.31.7.11 | sed /WEFT_SECRET_FILE/d ;;
+      clear) with_setting WEFT_PEERS 172.31.7.11 | without_secret ;;
       native)
-        with_setting WEFT_PEERS 172.31.7.11 | with_setting WEFT_NATIVE_ROUTING eth0 |
-          sed /WEFT_SECRET_FILE/d
+        with_setting WEFT_PEERS 172.31.7.11 | with_setting WEFT_NATIVE_ROUTING eth0 | without_secret
         ;;
       dual) with_setting WEFT_IPV6_PREFIX fd00:32::/96 ;;
       # An exec probe takes an emulated node several seconds.
