@@ -123,7 +123,9 @@ base_chains! {
 
     // Or this host sends it.
     FILTER_OUTPUT = Inet "", Output filter -300,
-        "Keeps this host's programs from forging a source address, and off unexposed hosts";
+        "Keeps this host's programs from forging a source address";
+    HIDDEN_OUTPUT = Inet "", Output filter -150,
+        "Refuses new connections from one unexposed host to another";
     RESERVED_OUT = Inet "ports", Output nat -199,
         "Keeps all other DNAT off the mesh ports";
     SLEEVE_VIPS_OUT = Inet "viasleeve", Output nat -102,
@@ -143,7 +145,7 @@ base_chains! {
 
     // It leaves the IP stack. Ordinary SNAT has priority 100.
     FILTER_POSTROUTING = Inet "", Postrouting filter -300,
-        "With a secret, keeps VXLAN on the interfaces that have a trusted address";
+        "With a secret, keeps sent and routed VXLAN on the interfaces with a trusted address";
     GATEWAY_PERMITS_OUT = Inet "permit", Postrouting filter -290,
         "Permits, by address on Docker's gateway bridge";
     LEAKS = Inet "leaks", Postrouting filter -10,
@@ -177,6 +179,7 @@ base_chains! {
 numbers! {
     /// The priorities of routing rules. They precede those of VPNs, which would take all traffic.
     ROUTING_RULES: u32;
+    RULE_VRF = 675, "Packets in a VRF skip all of these rules";
     RULE_FROM_CONTAINERS = 676, "Packets from containers skip the next rule";
     RULE_REVERSE_PATH = 677, "`rp_filter` ignores the announcer's mark on a machine's packet";
     RULE_MARKED = 678, "A marked packet goes to its announcer, or to the owner of its egress IP";

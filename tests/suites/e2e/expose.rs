@@ -214,33 +214,51 @@ fn a_container_answers_what_another_host_forwards_and_nothing_leaves_unencrypted
 }
 
 #[test]
-fn two_hidden_hosts_punch_no_hole() -> Result<()> {
+fn two_hidden_hosts_punch_no_hole_but_keep_an_open_flow() -> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(2)?;
         host::mesh(&mut hosts, &[])?;
         let _containers = host::attach_each(fabric, &hosts)?;
-        let mut ends = Vec::new();
+        let mut addresses = Vec::new();
         for host in &hosts {
-            let address = host::first_address(&host.expect(&["expose"])?)?;
-            let socket = host.netns().run(|| Ok(UdpSocket::bind("0.0.0.0:4242")?))?;
-            socket.set_read_timeout(Some(Duration::from_millis(200)))?;
-            ends.push((socket, address));
+            addresses.push(host::first_address(&host.expect(&["expose"])?)?);
         }
+        let bind = |port: u16| {
+            let on = |host: &Host| {
+                let socket = host
+                    .netns()
+                    .run(|| Ok(UdpSocket::bind(("0.0.0.0", port))?))?;
+                socket.set_read_timeout(Some(Duration::from_millis(200)))?;
+                anyhow::Ok(socket)
+            };
+            anyhow::Ok((port, [on(&hosts[0])?, on(&hosts[1])?]))
+        };
         // Both ends send from the same port, as a mesh VPN does. The sender's filter may refuse.
-        let exchanges = || {
+        let exchanges = |(port, ends): &(u16, [UdpSocket; 2])| {
             let sent =
-                [(0, 1), (1, 0)].map(|(from, to)| ends[from].0.send_to(b"?", (ends[to].1, 4242)));
-            let received = [0, 1].map(|at| ends[at].0.recv(&mut [0]));
+                [(0, 1), (1, 0)].map(|(from, to)| ends[from].send_to(b"?", (addresses[to], *port)));
+            let received = [0, 1].map(|at| ends[at].recv(&mut [0]));
             sent.iter()
                 .chain(&received)
                 .filter(|result| result.is_ok())
                 .count()
         };
         let limit = Duration::from_secs(20);
-        deadline::until_true("exposed hosts talk", limit, || Ok(exchanges() == 4))?;
+        let [early, late] = [bind(4242)?, bind(4243)?];
+        deadline::until_true("exposed hosts talk", limit, || Ok(exchanges(&early) == 4))?;
         hosts[0].expect(&["hide"])?;
-        deadline::until_true("one of them still dials", limit, || Ok(exchanges() == 4))?;
+        deadline::until_true("one of them still dials", limit, || {
+            Ok(exchanges(&late) == 4)
+        })?;
         hosts[1].expect(&["hide"])?;
-        deadline::until_true("hidden hosts do not", limit, || Ok(exchanges() == 0)).map(drop)
+        let mut port = 5000;
+        deadline::until_true("hidden hosts do not", limit, || {
+            port += 1;
+            Ok(exchanges(&bind(port)?) == 0)
+        })?;
+        for flow in [&early, &late] {
+            deadline::until_true("an open flow goes on", limit, || Ok(exchanges(flow) == 4))?;
+        }
+        Ok(())
     })
 }

@@ -22,8 +22,8 @@
 //!   ct label 123 counter drop                       also broadcasts and multicasts
 //!   ip daddr <range> counter drop
 //! }
-//! chain output {                                    unless the host is exposed
-//!   ip saddr <range> ip daddr @others meta l4proto { tcp, udp } counter drop
+//! chain dialling {                                  output, unless the host is exposed
+//!   ip saddr <range> ip daddr @others meta l4proto { tcp, udp } ct state new counter drop
 //! }
 //! ```
 //!
@@ -33,6 +33,7 @@
 //!
 //! If two hidden hosts send to each other from the same ports, conntrack takes each one's packets
 //! for replies. A mesh VPN would punch that hole and run over Weft, so the sender drops them.
+//! A connection that was made while one of the two was exposed goes on.
 //!
 //! A peer can forge any address, so only the bridge port shows that a packet is from another host.
 //! The IP stack does not see that port, so `host_rules::ports` marks the frame. Other programs
@@ -113,6 +114,7 @@ impl Outbound {
                         .jump(HIDDEN),
                 );
                 chains.push((HIDDEN.to_owned(), hidden.chain()));
+                chains.push(("dialling".to_owned(), dialling(inbound)));
             }
             chains.push(("origin".to_owned(), origin));
             exit.extend([
@@ -171,6 +173,24 @@ fn origin() -> Chain {
     ])
 }
 
+/// Builds the chain for what a hidden host sends from its bridge address.
+fn dialling(inbound: &Inbound) -> Chain {
+    let mut rules = Vec::new();
+    for range in &inbound.ranges {
+        let ip = IpVersion::of(range.addr());
+        rules.extend([TCP, UDP].map(|protocol| {
+            Rule::new(DropReason::NotExposed)
+                .inet_saddr(*range)
+                .ip_daddr_in(ip, &ip.name(OTHERS))
+                .l4proto(protocol)
+                .ct_state_not(state::ESTABLISHED | state::RELATED)
+                .counter()
+                .drop()
+        }));
+    }
+    pipeline::HIDDEN_OUTPUT.with(rules)
+}
+
 /// Returns the rules for packets that are forwarded to a NIC.
 pub(super) fn exit_rules(inbound: &Inbound) -> Vec<Rule> {
     let mut rules = vec![
@@ -210,18 +230,6 @@ impl Hidden {
         sets.flat_map(|(name, all)| {
             IpVersion::ALL.map(|ip| (ip.name(name), Set::addresses(ip, all)))
         })
-    }
-
-    /// Returns the rules for what this host sends from its bridge address.
-    pub(super) fn output_rules(inbound: &Inbound) -> Vec<Rule> {
-        let mut rules = Vec::new();
-        for range in inbound.ranges.iter().filter(|_| inbound.is_gateway) {
-            let ip = IpVersion::of(range.addr());
-            let rule = Rule::new(DropReason::NotExposed).inet_saddr(*range);
-            let rule = rule.ip_daddr_in(ip, &ip.name(OTHERS));
-            rules.extend([TCP, UDP].map(|one| rule.clone().l4proto(one).counter().drop()));
-        }
-        rules
     }
 
     /// Returns the rules that accept a packet if its `destination` is open to other hosts.

@@ -372,9 +372,6 @@ fn disguised(filter: &Filter) -> Chain {
 /// any.
 fn output(filter: &Filter) -> Option<(String, Chain)> {
     let mut rules = snat_address_rules(filter, RuleBuilder::inet_saddr);
-    if filter.outbound.hidden.is_some() {
-        rules.extend(outbound::Hidden::output_rules(&filter.inbound));
-    }
     // With `IP_FREEBIND`, Linux lets any user send from any IPv6 address.
     for range in &filter.inbound.ranges {
         if range.addr().is_ipv6() {
