@@ -196,6 +196,13 @@ impl AttachRequest {
             if attachment.default_route && is_gateway && host_address.is_some() {
                 default_routes = default_routes_via(host_address, settings);
             }
+            // An address with a narrow prefix may leave the gateway outside the container's subnet.
+            let own = settings.with_ipv6(&attachment.addresses);
+            for gateway in default_routes.iter().filter_map(|(_, via)| *via) {
+                if !own.iter().any(|net| net.contains(&gateway)) {
+                    routes.push((gateway.into(), None));
+                }
+            }
             if settings.kernel.dns {
                 routes.push((NAME_SERVER.into(), None));
             }

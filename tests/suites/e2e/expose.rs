@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use weft_tests::sniff::Sniffer;
 use weft_tests::traffic::{Echo, reaches, udp_round_trip, wait_reaches};
-use weft_tests::{deadline, host, scenario};
+use weft_tests::{Host, deadline, host, scenario};
 
 use crate::interference::shell;
 
@@ -259,6 +259,28 @@ fn two_hidden_hosts_punch_no_hole_but_keep_an_open_flow() -> Result<()> {
         for flow in [&early, &late] {
             deadline::until_true("an open flow goes on", limit, || Ok(exchanges(flow) == 4))?;
         }
+        Ok(())
+    })
+}
+
+#[test]
+fn a_container_with_a_narrow_prefix_reaches_its_gateway_and_is_reached() -> Result<()> {
+    scenario(|fabric| {
+        let mut hosts = fabric.hosts(2)?;
+        host::mesh(&mut hosts, &["--ipv6-prefix=fd00:32::/96"])?;
+        let others = host::attach_each(fabric, &hosts)?;
+        let gateway = host::first_address(&hosts[0].expect(&["expose"])?)?;
+        let mut narrow = fabric.container("narrow")?;
+        let address = hosts[0].attach_with(&mut narrow, &["--address", "10.32.0.5/24"])?;
+        let limit = Duration::from_secs(20);
+        for to in [gateway, hosts[0].address()] {
+            wait_reaches(narrow.netns(), to, limit)?;
+        }
+        for other in &others {
+            wait_reaches(other.netns(), address, limit)?;
+        }
+        let route = narrow.netns().ip("route get 2001:db8::1")?;
+        ensure!(route.contains("via fd00:32::"), "{route}");
         Ok(())
     })
 }
