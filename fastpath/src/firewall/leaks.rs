@@ -10,6 +10,7 @@
 //!   }
 //!   chain leaving {
 //!     oifname lo accept
+//!     oifname @vrfs accept                                       # only on a host with a VRF
 //!     iif 0 meta oifkind bridge fib saddr type != local accept   # bridged, with `br_netfilter`
 //!     ip daddr & 255.255.255.0 != @blocks ip daddr != @addresses accept
 //!     counter drop
@@ -31,6 +32,7 @@ use crate::names::{BridgeName, GROUP, table_name};
 use crate::pipeline;
 
 const WHAT: &str = "leak filter";
+const VRFS: &str = "vrfs";
 
 /// The destinations that only the overlay may carry. The default has none.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -58,7 +60,8 @@ impl LeakFilter {
         used.map(|used| network.max(*used).into()).collect()
     }
 
-    pub(super) fn plan(&self, found: Option<&Table>) -> Vec<TableChange> {
+    /// Plans the table. The interfaces of `vrfs` have an address space of their own.
+    pub(super) fn plan(&self, vrfs: &BTreeSet<String>, found: Option<&Table>) -> Vec<TableChange> {
         if self.ranges.is_empty() {
             return Table::plan_removal(found, WHAT);
         }
@@ -68,7 +71,13 @@ impl LeakFilter {
             rule.oifgroup_not(GROUP).goto("leaving")
         });
         table.add_chain("postrouting", pipeline::LEAKS.with(rules.collect()));
-        table.add_chain("leaving", leaving());
+        let mut leaving = leaving();
+        if !vrfs.is_empty() {
+            table.add_set(VRFS, Set::interfaces(vrfs));
+            let rule = Rule::new("in a VRF").oifname_in(VRFS).accept();
+            leaving.rules.insert(0, rule);
+        }
+        table.add_chain("leaving", leaving);
         for (name, length) in [("blocks", 24), ("addresses", 32)] {
             let prefixes = self.used.iter().filter(|net| net.prefix_len() == length);
             let elements = prefixes.map(|net| Element::Address(net.addr().into()));

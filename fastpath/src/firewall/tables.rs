@@ -116,9 +116,13 @@ pub(super) fn ends_with_router(id: &TableId, bridge: &BridgeName) -> bool {
 
 /// Returns the table of the leak filter.
 pub fn leak_table<'a>(bridge: &BridgeName, filter: &'a LeakFilter) -> OwnTable<'a> {
-    table(Component::LeakFilter, leaks::table_id(bridge), |found| {
-        filter.plan(found)
-    })
+    OwnTable {
+        component: Component::LeakFilter,
+        id: leaks::table_id(bridge),
+        stage: Stage::Alone,
+        plan: Box::new(|found, host| filter.plan(&host.vrfs, found)),
+        only_beside_nat: false,
+    }
 }
 
 /// Returns the table that evaluates packets. No other policy table has the addresses of remote

@@ -14,6 +14,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
+use tokio::time::Instant;
 use weft_problem::{Code, Command, Problem, Remedy};
 
 use super::routing::HostRouting;
@@ -96,11 +97,16 @@ impl RouteKeeper {
             Arc::make_mut(host).blackholes = observe::blackholes(&messages);
             self.dumped_for = inputs;
         }
+        Arc::make_mut(host).vrfs = if self.guard.has_vrfs() {
+            observe::vrfs(&self.kernel).await?
+        } else {
+            BTreeSet::new()
+        };
         Ok(())
     }
 
     /// Writes the routes and rules for every sender, where they differ from what [`Self::observe`]
-    /// has found.
+    /// has found. Remote subnets that a VPN's rules take get a rule ahead of those.
     ///
     /// # Errors
     /// Returns the first change that the kernel rejected.
@@ -110,15 +116,38 @@ impl RouteKeeper {
         ports: &Reserved,
         host: &HostRouting,
     ) -> Result<(), Error> {
-        let result = self
-            .guard
-            .converge(&self.kernel, &self.bridge, subnets, ports, host)
-            .await;
+        let result = self.write_guard(subnets, ports, host).await;
         // Some of the changes may have been made, so the routes must be read again.
         if result.is_err() {
             self.routes_changed();
         }
         result
+    }
+
+    async fn write_guard(
+        &mut self,
+        subnets: &SubnetRoutes,
+        ports: &Reserved,
+        host: &HostRouting,
+    ) -> Result<(), Error> {
+        let now = Instant::now().into_std();
+        let can_overtake = self.guard.follow_vpns(subnets, now);
+        let (kernel, bridge) = (&self.kernel, &self.bridge);
+        self.guard
+            .converge(kernel, bridge, subnets, ports, host)
+            .await?;
+        if !can_overtake {
+            return Ok(());
+        }
+        // A subnet that leads nowhere was closed on purpose.
+        let mut taken = self.misrouted(subnets, host).await?;
+        taken.retain(|_, device| device.is_some());
+        if self.guard.overtake(taken.into_keys()) {
+            self.guard
+                .converge(kernel, bridge, subnets, ports, host)
+                .await?;
+        }
+        Ok(())
     }
 
     /// Reports the remote subnets that an earlier routing rule of another program takes elsewhere.
@@ -130,11 +159,24 @@ impl RouteKeeper {
         subnets: &SubnetRoutes,
         host: &HostRouting,
     ) -> Result<Vec<Problem>, Error> {
+        let misrouted = self.misrouted(subnets, host).await?;
+        let reported = misrouted.iter().take(REPORT_LIMIT);
+        Ok(reported
+            .map(|(subnet, device)| diverted(*subnet, device.as_deref()))
+            .collect())
+    }
+
+    /// Returns the remote subnets that do not lead to the bridge, each with its interface.
+    async fn misrouted(
+        &self,
+        subnets: &SubnetRoutes,
+        host: &HostRouting,
+    ) -> Result<BTreeMap<IpNet, Option<String>>, Error> {
         let targets = subnets.targets(host);
         let is_remote = |address: &IpAddr| {
             longest_match(&targets, (*address).into()).is_some_and(Target::is_remote)
         };
-        let mut problems = Vec::new();
+        let mut misrouted = BTreeMap::new();
         for subnet in subnets.routes.keys() {
             // One end of the subnet may be on a link of this host.
             let mut ends = subnet.hosts().take(1).chain(subnet.hosts().next_back());
@@ -146,13 +188,10 @@ impl RouteKeeper {
                 .as_deref()
                 .is_none_or(|device| device != self.bridge.as_str() && device != "lo")
             {
-                problems.push(diverted(*subnet, device.as_deref()));
-            }
-            if problems.len() == REPORT_LIMIT {
-                break;
+                misrouted.insert(*subnet, device);
             }
         }
-        Ok(problems)
+        Ok(misrouted)
     }
 
     /// Writes the route and the rule of each announcer, and removes the obsolete ones.
@@ -214,7 +253,10 @@ fn diverted(subnet: IpNet, device: Option<&str>) -> Problem {
             "another program's routing rule sends packets for {subnet} {route}, not into the \
              overlay"
         ),
-        Remedy::new("put a routing rule before that of the VPN, now and whenever the VPN starts")
-            .with(Command::local(add.split(' '))),
+        Remedy::new(
+            "exclude the subnet in that program, or put a routing rule before its rule, now and \
+             whenever it starts",
+        )
+        .with(Command::local(add.split(' '))),
     )
 }

@@ -24,6 +24,8 @@ pub struct HostRouting {
     /// The networks of those bridges that hold only *guests*: containers and virtual machines
     /// outside Weft. They are read only while there are routed subnets.
     pub(crate) guests: BTreeMap<String, BTreeSet<IpNet>>,
+    /// The VRF devices and their ports.
+    pub(crate) vrfs: BTreeSet<String>,
     /// The interfaces that forward only because Weft has enabled that.
     pub(crate) opened: BTreeSet<Forwarding>,
 }

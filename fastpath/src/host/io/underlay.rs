@@ -12,7 +12,7 @@ use crate::error::Error;
 use crate::host::UnderlayAddress;
 use crate::io::netlink::all;
 use crate::io::routes::device_towards;
-use crate::link::io::observe::{address_of, mtu_of, name_of};
+use crate::link::io::observe::{address_of, is_in_vrf, mtu_of, name_of};
 use crate::names::GROUP;
 use crate::vip::io::vip_mark;
 
@@ -123,7 +123,7 @@ impl Prerequisites {
 }
 
 /// Whether a link is neither loopback nor one of Weft's.
-fn is_foreign(link: &LinkMessage) -> bool {
+pub(super) fn is_foreign(link: &LinkMessage) -> bool {
     let is_ours = link.attributes.contains(&LinkAttribute::Group(GROUP));
     !is_ours && !link.header.flags.contains(LinkFlags::Loopback)
 }
@@ -132,6 +132,8 @@ fn is_foreign(link: &LinkMessage) -> bool {
 fn reason_to_skip(link: &LinkMessage, has_default_route: bool) -> Option<&'static str> {
     if !has_default_route && name_of(link).is_some_and(|name| is_internal(&name)) {
         Some("it belongs to another container network")
+    } else if is_in_vrf(link) {
+        Some("it is in a VRF")
     } else if !link.header.flags.contains(LinkFlags::LowerUp) {
         Some("it has no carrier")
     } else {

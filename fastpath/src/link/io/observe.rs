@@ -10,7 +10,7 @@ use netlink_packet_route::address::{
 use netlink_packet_route::link::{
     AfSpecInet, AfSpecInet6, AfSpecUnspec, BridgeBooleanOptionFlags, BridgePortState,
     BridgeStpState, In6AddrGenMode, InfoBridge, InfoBridgePort, InfoData, InfoKind, InfoPortData,
-    LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
+    InfoPortKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
 };
 
 use super::{fdb, offload};
@@ -277,6 +277,12 @@ pub(crate) fn kind_of(message: &LinkMessage) -> Option<&InfoKind> {
         LinkInfo::Kind(kind) => Some(kind),
         _ => None,
     })
+}
+
+/// Whether a link is a VRF device, or a port of one.
+pub(crate) fn is_in_vrf(message: &LinkMessage) -> bool {
+    kind_of(message) == Some(&InfoKind::Vrf)
+        || info_of(message).contains(&LinkInfo::PortKind(InfoPortKind::Vrf))
 }
 
 fn info_of(message: &LinkMessage) -> &[LinkInfo] {

@@ -16,6 +16,7 @@ mod rules;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::time::Instant;
 
 use ipnet::IpNet;
 use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_REPLACE};
@@ -29,10 +30,11 @@ use crate::io::routes::destination;
 use crate::io::sys;
 use crate::names::BridgeName;
 use crate::nat::Reserved;
+use crate::subnets::overtaking::{Gap, Overtaking};
 use crate::subnets::routing::HostRouting;
 use crate::subnets::{HERE, NextHop, SubnetRoutes, mark};
 use crate::vip::VipOwner;
-use crate::vip::io::routes::{all_rules, route};
+use crate::vip::io::routes::{all_rules, family, route};
 use rules::RoutingRule;
 
 /// The next hops of a subnet without an announcer. No interface has these addresses. The blackhole
@@ -47,6 +49,10 @@ const NO_ANNOUNCER: [IpAddr; 2] = [
 pub(super) struct Guard {
     pub(super) table: u32,
     rules: BTreeMap<RoutingRule, RuleMessage>,
+    /// The rules of the kernel, of other programs and of other parts of Weft.
+    other_rules: Vec<RuleMessage>,
+    /// The rules ahead of a VPN's, by whether they are for IPv4.
+    overtaking: BTreeMap<bool, Overtaking>,
     /// As for egress VIPs, `At` stands for `via`, `None` for `blackhole`, and `Here` for `throw`.
     routes: BTreeSet<(IpNet, VipOwner)>,
 }
@@ -56,20 +62,73 @@ impl Guard {
         Self {
             table: mark(bridge, HERE),
             rules: BTreeMap::new(),
+            other_rules: Vec::new(),
+            overtaking: BTreeMap::new(),
             routes: BTreeSet::new(),
         }
     }
 
     /// Reads the rules. Returns whether the table may have routes.
     pub(super) async fn read_rules(&mut self, kernel: &Kernel) -> Result<bool, Error> {
-        let all = all_rules(kernel).await?;
-        let ours = all
-            .iter()
-            .filter(|rule| rules::names_table(rule, self.table));
-        self.rules = ours
-            .map(|rule| (RoutingRule::read(rule), rule.clone()))
-            .collect();
+        self.other_rules = all_rules(kernel).await?;
+        let ours = self
+            .other_rules
+            .extract_if(.., |rule| rules::names_table(rule, self.table));
+        self.rules = ours.map(|rule| (RoutingRule::read(&rule), rule)).collect();
         Ok(!self.rules.is_empty() || !self.routes.is_empty())
+    }
+
+    /// Whether the host may have VRFs. The kernel adds an `l3mdev` rule with the first one.
+    pub(super) fn has_vrfs(&self) -> bool {
+        self.other_rules.iter().any(rules::is_for_vrfs)
+    }
+
+    /// Follows the rules of VPNs. Returns whether there are any that [`Self::overtake`] can pass.
+    pub(super) fn follow_vpns(&mut self, subnets: &SubnetRoutes, now: Instant) -> bool {
+        let mut can_overtake = false;
+        for is_ipv4 in [true, false] {
+            let is_routed = |subnet: &IpNet| {
+                subnet.addr().is_ipv4() == is_ipv4 && subnets.routes.contains_key(subnet)
+            };
+            let all = self.other_rules.iter();
+            let others = all.filter_map(|rule| rules::classify(rule, is_ipv4, subnets));
+            let overtaking = self.overtaking.entry(is_ipv4).or_default();
+            // The kernel remembers the subnets, also across a restart of the router.
+            let overtaken = self.rules.keys().filter_map(RoutingRule::overtaken_subnet);
+            overtaking.subnets = overtaken.filter(is_routed).collect();
+            overtaking.follow(Gap::find(others), now);
+            can_overtake |= overtaking.gap().is_some();
+        }
+        can_overtake
+    }
+
+    /// Has these subnets skip the rules of a VPN. Returns whether one of them is new.
+    pub(super) fn overtake(&mut self, subnets: impl Iterator<Item = IpNet>) -> bool {
+        let mut is_new = false;
+        for subnet in subnets {
+            let overtaking = self.overtaking.entry(subnet.addr().is_ipv4()).or_default();
+            is_new |= overtaking.subnets.insert(subnet);
+        }
+        is_new
+    }
+
+    fn wanted_rules(
+        &self,
+        is_ipv4: bool,
+        subnets: &SubnetRoutes,
+        ports: &Reserved,
+        bridge: &BridgeName,
+    ) -> Vec<RoutingRule> {
+        let mut wanted = rules::wanted(is_ipv4, subnets, ports, bridge);
+        let is_for_vrfs =
+            |rule: &RuleMessage| rules::is_for_vrfs(rule) && rule.header.family == family(is_ipv4);
+        if self.other_rules.iter().any(is_for_vrfs) {
+            wanted.push(rules::for_vrfs(is_ipv4));
+        }
+        if let Some(overtaking) = self.overtaking.get(&is_ipv4) {
+            wanted.extend(rules::ahead_of_vpn(overtaking, &wanted));
+        }
+        wanted
     }
 
     pub(super) fn read_routes(&mut self, all: &[RouteMessage]) {
@@ -101,7 +160,7 @@ impl Guard {
             .collect();
         let rules: BTreeMap<_, _> = versions
             .into_iter()
-            .flat_map(|is_ipv4| rules::wanted(is_ipv4, subnets, ports, bridge))
+            .flat_map(|is_ipv4| self.wanted_rules(is_ipv4, subnets, ports, bridge))
             .chain(rules::for_narrower_routes(subnets, host))
             .map(|rule| (rule.clone(), rule.message(self.table)))
             .collect();

@@ -19,7 +19,7 @@ use crate::MacAddr;
 use crate::error::Error;
 use crate::io::netlink::{Kernel, all};
 use crate::io::routes::{destination, interface, next_hops};
-use crate::link::io::observe::{address_of, controller_of, kind_of, mac_of, name_of};
+use crate::link::io::observe::{address_of, controller_of, is_in_vrf, kind_of, mac_of, name_of};
 use crate::names::GROUP;
 use crate::subnets::SubnetRoutes;
 use crate::subnets::routing::Route;
@@ -94,6 +94,14 @@ pub(super) async fn guests(
     Ok(bridges.collect())
 }
 
+/// Returns the names of the VRF devices and of their ports.
+pub(super) async fn vrfs(kernel: &Kernel) -> Result<BTreeSet<String>, Error> {
+    let dump = || kernel.handle.link().get().execute();
+    let links = all("interfaces", "list", dump).await?;
+    let in_vrfs = links.iter().filter(|link| is_in_vrf(link));
+    Ok(in_vrfs.filter_map(name_of).collect())
+}
+
 /// Whether a bridge port may lead to other machines.
 fn is_nic(port: &LinkMessage) -> bool {
     let name = name_of(port).unwrap_or_default();
@@ -145,6 +153,7 @@ pub(super) fn blackholes(messages: &[RouteMessage]) -> BTreeSet<IpNet> {
 }
 
 /// Returns the unicast routes among `messages` that leave by an interface which is not Weft's.
+/// Those of a VRF are left out, because no packet of the overlay takes them.
 pub(super) async fn foreign_routes(
     kernel: &Kernel,
     messages: &[RouteMessage],
@@ -173,6 +182,9 @@ pub(super) async fn foreign_routes(
             let Some((name, link)) = &links[&index] else {
                 continue;
             };
+            if !is_main && is_in_vrf(link) {
+                continue;
+            }
             routes.insert(Route {
                 destination,
                 interface: name.clone(),

@@ -11,7 +11,7 @@ use anyhow::{Result, ensure};
 use weft_api::{Client, Request};
 use weft_tests::dns;
 use weft_tests::host::{cluster, first_address};
-use weft_tests::problems::{Code, follow_remedy, wait_ended, wait_problem};
+use weft_tests::problems::{Code, find, follow_remedy, wait_ended, wait_problem};
 use weft_tests::traffic::{ECHO_PORT, Echo, reaches, tcp_round_trip, wait_reaches};
 use weft_tests::wan::{Edge, Wan};
 use weft_tests::{Container, Fabric, Host, deadline, scenario};
@@ -202,26 +202,80 @@ fn neither_a_bridge_address_nor_an_unapproved_subnet_opens_anything() -> Result<
     })
 }
 
+/// The rules of wg-quick's full tunnel. They have no priority, so they precede all others.
+const VPN_RULES: [&str; 2] = [
+    "not fwmark 51820 table 51820",
+    "table main suppress_prefixlength 0",
+];
+
+fn change_vpn(host: &Host, verb: &str) -> Result<()> {
+    let lines = VPN_RULES.map(|rule| format!("ip rule {verb} {rule}"));
+    shell(host, &lines.join("; ")).map(drop)
+}
+
+fn wait_route(host: &Host, query: &str, expected: &str) -> Result<()> {
+    deadline::until(&format!("{query} leads to {expected}"), SOON, || {
+        let route = host.netns().ip(&format!("route get {query}"))?;
+        ensure!(route.contains(expected), "{route}");
+        Ok(Some(()))
+    })
+    .map(drop)
+}
+
 #[test]
-fn a_vpn_that_diverts_a_subnet_is_reported_and_the_command_helps() -> Result<()> {
+fn a_remote_subnet_passes_the_rules_of_a_vpn_and_nothing_else_does() -> Result<()> {
+    scenario(|fabric| {
+        let mut sites = Sites::new(fabric)?;
+        sites.approve()?;
+        let east = &mut sites.east;
+        shell(
+            east,
+            "ip route add default via 10.99.0.254 table 51820
+            ip rule add to 10.99.1.77 prohibit priority 500",
+        )?;
+        let before = east.netns().ip("rule")?;
+        for restart in 0..12 {
+            change_vpn(east, "add")?;
+            wait_route(east, "10.99.1.200", "dev weft")?;
+            if restart == 0 {
+                east.terminate()?;
+                east.launch(&[])?;
+                wait_reaches(east.netns(), sites.far.address(), SOON)?;
+                wait_ended(east, Code::RouteDiverted)?;
+            }
+            wait_route(east, "198.51.100.1", "table 51820")?;
+            wait_route(east, "10.99.1.200 ipproto udp dport 6783", "table 51820")?;
+            ensure!(east.netns().ip("route get 10.99.1.77").is_err());
+            change_vpn(east, "del")?;
+            deadline::until_true("the rules are as before", SOON, || {
+                let count = |rules: &str| rules.lines().count();
+                Ok(count(&east.netns().ip("rule")?) == count(&before))
+            })?;
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn a_program_that_insists_on_the_first_rule_is_reported_and_the_command_helps() -> Result<()> {
     scenario(|fabric| {
         let sites = Sites::new(fabric)?;
         sites.approve()?;
-        shell(
-            &sites.east,
-            "ip route add default via 10.99.0.254 table 51820",
-        )?;
-        shell(
-            &sites.east,
-            "ip rule add not fwmark 51820 table 51820; ip rule add table main \
-             suppress_prefixlength 0",
-        )?;
-        sites
-            .east
-            .wait_status("only the subnet is diverted", SOON, |status| {
-                status["problems"][0]["subject"] == WEST && status["problems"][1].is_null()
-            })?;
-        follow_remedy(&sites.east, Code::RouteDiverted)?;
+        let east = &sites.east;
+        shell(east, "ip route add default via 10.99.0.254 table 51820")?;
+        change_vpn(east, "add")?;
+        deadline::until_true("the router gives way", SOON, || {
+            if east.netns().ip("route get 10.99.1.200")?.contains("weft") {
+                let first = east.netns().ip("rule show table 51820")?;
+                let (priority, _) = first.split_once(':').unwrap_or_default();
+                change_vpn(east, "add")?;
+                east.netns()
+                    .ip(&format!("rule del priority {priority} table 51820"))?;
+            }
+            let problem = find(east, Code::RouteDiverted)?;
+            Ok(problem.is_some_and(|one| one.subject == WEST))
+        })?;
+        follow_remedy(east, Code::RouteDiverted)?;
         sites.approve()
     })
 }

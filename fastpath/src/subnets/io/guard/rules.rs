@@ -5,6 +5,7 @@
 //! forward between the overlay and an external subnet.
 //!
 //! ```text
+//! 675:  l3mdev goto 681                                              only with a VRF
 //! 676:  from <range> goto 678                                        only on an announcer
 //! 677:  to <own subnet> fwmark <announcer> iif <bridge> goto 680     only on an announcer
 //! 678:  fwmark <announcer> lookup <its table>                        see `vip::io::routes`
@@ -17,20 +18,25 @@
 //!
 //! `goto` lets the host's own rules apply to the mesh, which `lookup main` would skip. Every rule
 //! also names the guard's table, by which a router recognises the rules of its bridge.
+//!
+//! `overtaking` shows the further rules that get a subnet past those of a VPN.
 
 use std::net::IpAddr;
 
 use ipnet::IpNet;
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::route::{RouteHeader, RouteProtocol};
-use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage, RulePortRange};
+use netlink_packet_route::rule::{
+    RuleAction, RuleAttribute, RuleFlags, RuleMessage, RulePortRange,
+};
 
 use crate::names::BridgeName;
 use crate::nat::{HostPort, Reserved};
 use crate::pipeline::{
     BRIDGE_BITS, MARK_UNDERLAY, RULE_BYPASS, RULE_END, RULE_FROM_CONTAINERS, RULE_GUARD,
-    RULE_MARKED, RULE_REVERSE_PATH, route_marks_of,
+    RULE_MARKED, RULE_REVERSE_PATH, RULE_VRF, route_marks_of,
 };
+use crate::subnets::overtaking::{Kind, Overtaking};
 use crate::subnets::routing::HostRouting;
 use crate::subnets::{SubnetRoutes, longest_match};
 use crate::vip::io::routes::family;
@@ -49,6 +55,7 @@ pub(super) struct RoutingRule {
     protocol: Option<u8>,
     source_port: Option<u16>,
     destination_port: Option<u16>,
+    is_for_vrfs: bool,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -144,6 +151,86 @@ pub(super) fn wanted(
     rules
 }
 
+/// Returns the rule that leaves the packets in a VRF to the host's own rules.
+pub(super) fn for_vrfs(is_ipv4: bool) -> RoutingRule {
+    RoutingRule {
+        action: Action::Goto(RULE_END),
+        priority: RULE_VRF,
+        is_ipv4,
+        is_for_vrfs: true,
+        ..RoutingRule::default()
+    }
+}
+
+pub(super) fn is_for_vrfs(rule: &RuleMessage) -> bool {
+    rule.attributes.contains(&RuleAttribute::L3MDev(true))
+}
+
+/// Returns the rules that get subnets past those of a VPN. What skips the guard by one of the
+/// `usual` rules still meets the VPN's.
+pub(super) fn ahead_of_vpn(overtaking: &Overtaking, usual: &[RoutingRule]) -> Vec<RoutingRule> {
+    let Some(gap) = overtaking.gap().filter(|_| !overtaking.subnets.is_empty()) else {
+        return Vec::new();
+    };
+    let bypasses = usual
+        .iter()
+        .filter(|rule| rule.action == Action::Goto(RULE_END));
+    let exceptions = bypasses.map(|rule| RoutingRule {
+        action: Action::Goto(gap.first),
+        priority: gap.exception_priority(),
+        ..rule.clone()
+    });
+    let jumps = overtaking.subnets.iter().map(|subnet| RoutingRule {
+        action: Action::Goto(gap.next),
+        priority: gap.jump_priority(),
+        is_ipv4: subnet.addr().is_ipv4(),
+        to: Some(*subnet),
+        ..RoutingRule::default()
+    });
+    exceptions.chain(jumps).collect()
+}
+
+/// Returns the priority and the kind of another program's rule, or of the kernel's rule for local
+/// addresses; `None` for any other rule, and for one of the other IP version.
+pub(super) fn classify(
+    message: &RuleMessage,
+    is_ipv4: bool,
+    subnets: &SubnetRoutes,
+) -> Option<(u32, Kind)> {
+    let has = |attribute| message.attributes.contains(&attribute);
+    let rule = RoutingRule::read(message);
+    if rule.is_ipv4 != is_ipv4 {
+        return None;
+    }
+    if has(RuleAttribute::Table(libc::RT_TABLE_LOCAL.into())) {
+        return Some((rule.priority, Kind::Local));
+    }
+    if has(RuleAttribute::Protocol(RouteProtocol::Kernel)) {
+        return None;
+    }
+
+    // wg-quick selects with `not fwmark`, and other VPNs with `fwmark 0/<mask>`.
+    let is_inverted = message.header.flags.contains(RuleFlags::Invert);
+    let is_for_some = rule.from.is_some()
+        || rule.interface.as_deref().is_some_and(|name| name != "lo")
+        || rule.mark.is_some_and(|mark| mark != 0)
+        || rule.protocol.is_some()
+        || rule.is_for_vrfs;
+    // A rule that names a subnet, or a part of it, is meant for that subnet.
+    let is_wider = |to: IpNet| {
+        let mut routed = subnets.routes.keys();
+        routed.any(|subnet| to.contains(subnet) && to != *subnet)
+    };
+    let is_catch_all = message.header.action == RuleAction::ToTable
+        && (is_inverted || (!is_for_some && rule.to.is_none_or(is_wider)));
+    let kind = if is_catch_all {
+        Kind::CatchAll
+    } else {
+        Kind::Specific
+    };
+    Some((rule.priority, kind))
+}
+
 /// Returns the rules that let the host's narrower routes precede the guard. If such a route
 /// vanishes, the lookup goes on to the guard. A `throw` would lead to the default route instead.
 pub(super) fn for_narrower_routes(subnets: &SubnetRoutes, host: &HostRouting) -> Vec<RoutingRule> {
@@ -185,8 +272,8 @@ fn subtract(network: IpNet, holes: &[IpNet]) -> Vec<IpNet> {
     halves.flat_map(|half| subtract(half, holes)).collect()
 }
 
-/// Whether a rule belongs to the guard with this table. One that looks the main table up has the
-/// number as a link group to suppress, in which there is no link.
+/// Whether a rule belongs to the guard with this table. One that looks the main table up, or is
+/// for VRFs, has the number as a link group to suppress, in which there is no link.
 pub(super) fn names_table(rule: &RuleMessage, table: u32) -> bool {
     rule.attributes.contains(&RuleAttribute::Table(table))
         || rule
@@ -195,6 +282,12 @@ pub(super) fn names_table(rule: &RuleMessage, table: u32) -> bool {
 }
 
 impl RoutingRule {
+    /// Returns the subnet that this rule gets past the rules of a VPN.
+    pub(super) fn overtaken_subnet(&self) -> Option<IpNet> {
+        let is_jump = matches!(self.action, Action::Goto(_)) && self.interface.is_none();
+        self.to.filter(|_| is_jump)
+    }
+
     pub(super) fn read(message: &RuleMessage) -> Self {
         let header = &message.header;
         let network = |address: &IpAddr, length| IpNet::new(*address, length).ok();
@@ -216,6 +309,7 @@ impl RoutingRule {
                 RuleAttribute::Source(address) => rule.from = network(address, header.src_len),
                 RuleAttribute::Destination(address) => rule.to = network(address, header.dst_len),
                 RuleAttribute::Iifname(name) => rule.interface = Some(name.clone()),
+                RuleAttribute::L3MDev(is_set) => rule.is_for_vrfs = *is_set,
                 RuleAttribute::FwMark(mark) => rule.mark = Some(*mark),
                 RuleAttribute::FwMask(mask) => rule.mask = Some(*mask),
                 RuleAttribute::IpProtocol(protocol) => rule.protocol = Some((*protocol).into()),
@@ -268,6 +362,12 @@ impl RoutingRule {
             message.attributes.extend([
                 RuleAttribute::Table(RouteHeader::RT_TABLE_MAIN.into()),
                 RuleAttribute::SuppressPrefixLen(length),
+                RuleAttribute::SuppressIfGroup(table),
+            ]);
+        } else if self.is_for_vrfs {
+            // The kernel refuses a table in such a rule.
+            message.attributes.extend([
+                RuleAttribute::L3MDev(true),
                 RuleAttribute::SuppressIfGroup(table),
             ]);
         } else {
