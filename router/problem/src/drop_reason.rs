@@ -70,6 +70,8 @@ drop_reasons! {
     ForwardedVxlan = "forwarded-vxlan": "forwarded VXLAN from a non-peer",
     UntrustedInterface = "untrusted-interface": "VXLAN, routed to an interface without a trusted \
                                                  address",
+    UntrustedArrival = "untrusted-arrival": "VXLAN of a peer, arrived on an interface without a \
+                                             trusted address",
     MeshPort = "mesh-port": "container to a mesh port",
     RemoteMeshPort = "remote-mesh-port": "container to a mesh port of another host",
     RemoteDnsQuery = "remote-dns-query": "DNS query from another host",

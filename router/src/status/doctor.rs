@@ -102,6 +102,8 @@ impl Overview<'_> {
         add(findings, self.container_drops().problems(host, self.now));
         add(findings, self.observed.drops.problem(host, self.now));
         add(findings, self.observed.drops.leak_problem(host, self.now));
+        let arrival = self.observed.drops.arrival_problem(host, self.now);
+        add(findings, arrival);
         if let Some(kernel) = self.updates.status() {
             add(findings, kernel.lines());
         }

@@ -39,6 +39,8 @@ pub(crate) struct ReportedDrops {
     by_link: BTreeMap<LinkKey, Tallies<DropReason>>,
     /// The last destination in a remote subnet for which a routed packet was dropped, and when.
     not_routed: Option<(IpAddr, Instant)>,
+    /// The last untrusted interface on which a peer's VXLAN has arrived, and when.
+    untrusted: Option<(String, Instant)>,
     /// When the leak filter last dropped a packet that no route's error explains.
     pub(crate) leaked: Option<Instant>,
 }
@@ -58,6 +60,8 @@ impl ReportedDrops {
             if let Some(&link) = subjects.get(&subject) {
                 let tallies = self.by_link.entry(link.clone()).or_default();
                 tally(tallies, reason, (frames, now));
+            } else if let (Subject::Port(name), DropReason::UntrustedArrival) = (subject, reason) {
+                self.untrusted = Some((name, now));
             }
         }
     }
@@ -87,6 +91,30 @@ impl ReportedDrops {
         Some(Problem::warning(
             Code::FramesForbidden,
             &host.nickname,
+            message,
+            remedy,
+        ))
+    }
+
+    /// Returns a warning while peers lose fastpath because their VXLAN takes the wrong interface.
+    pub(super) fn arrival_problem(&self, host: &Host, now: Instant) -> Option<Problem> {
+        let (interface, _) = self
+            .untrusted
+            .as_ref()
+            .filter(|(_, at)| now < *at + RECENT)?;
+        let message = format!(
+            "VXLAN of a peer has arrived on {interface}, which has no trusted address, and was \
+             dropped"
+        );
+        let remedy = format!(
+            "if {interface} is on the same switch as the trusted interface, it answers ARP for \
+             that: set the sysctl net.ipv4.conf.all.arp_ignore to 1; if its own network is \
+             trusted too, add that to {}",
+            host.setting("trusted-subnets")
+        );
+        Some(Problem::warning(
+            Code::FramesForbidden,
+            interface,
             message,
             remedy,
         ))

@@ -23,6 +23,7 @@
 //!       ip6 hoplimit >= 32 ip6 saddr @sources6 iifname @trusted accept
 //!     ip daddr <SNAT address> meta l4proto != ipv6-icmp counter drop
 //!     iifgroup <ours> goto container
+//!     udp dport 6784 iifname != @trusted ip saddr @sources4 counter drop     # by interface
 //!     udp dport 6784 counter drop
 //!   }
 //!   chain container {
@@ -37,8 +38,6 @@
 //!     iifgroup <ours> tcp flags & syn == syn tcp option maxseg size set rt mtu
 //!     udp dport 6784 udp sport 512-1023 ip saddr != @sources4 counter drop
 //!     udp dport 6784 udp sport 512-1023 ip6 saddr != @sources6 counter drop
-//!     udp dport 6784 udp sport 512-1023 iifname != @trusted counter drop
-//!     udp dport 6784 udp sport 512-1023 oifname != @trusted counter drop
 //!     iifgroup <ours> tcp dport @mesh_tcp counter drop
 //!     iifgroup <ours> udp dport @mesh_udp counter drop
 //!     ct label 123 jump exit                               # see `outbound`
@@ -46,7 +45,7 @@
 //!     ip6 nexthdr { 0, 43, 60 } goto disguised
 //!   }
 //!   chain disguised {  # packets that checksum offload or NAT could turn into VXLAN
-//!     iifgroup != <ours> ip saddr @sources4 iifname @trusted accept
+//!     iifgroup != <ours> ip saddr @sources4 accept
 //!     ip ttl >= 32 ip ttl set 31
 //!     (and the same for IPv6)
 //!   }
@@ -59,6 +58,15 @@
 //!     type filter hook postrouting priority -300; policy accept;
 //!     udp sport 512-1023 oifname != @trusted udp dport @peer_ports fib saddr type local
 //!       counter drop
+//!     iifgroup != <ours> goto routed
+//!   }
+//!   chain routed {                                         # for foreign source addresses
+//!     oifgroup <ours> accept
+//!     udp dport 6784 udp sport 512-1023 iifname != @trusted counter drop
+//!     udp dport 6784 udp sport 512-1023 oifname != @trusted counter drop
+//!     iifname @trusted accept
+//!     @th,64,32 0x08000000 goto untrusted                  # lowers the TTL, as `disguised` does
+//!     ip6 nexthdr { 0, 43, 60 } goto untrusted
 //!   }
 //! }
 //! ```
@@ -91,6 +99,9 @@
 //! **Trusted interfaces.** A machine on a host's other LAN can send with a peer's address, and
 //! hand out a route to it by DHCP or a router advertisement. So an address counts only together
 //! with the interface. Probes meet the same rules, so a diverted peer falls back to sleeve.
+//! Frames that the host only bridges, as between its virtual machines, are not judged by their
+//! interface. `br_netfilter` shows them to `forward` like routed packets, so the rules are in
+//! `postrouting`, where a bridged frame has no input interface.
 //!
 //! **Checksum offload.** A sender with `CAP_NET_RAW` chooses where its checksum is written, which
 //! happens after all filters. So any two adjacent bytes can still change, such as a port, and no
@@ -133,6 +144,10 @@ const PEER_PORTS: &str = "peer_ports";
 const CONTAINER: &str = "container";
 /// The chain for forwarded packets that checksum offload could turn into VXLAN.
 const DISGUISED: &str = "disguised";
+/// The chain that judges routed packets by their interfaces.
+const ROUTED: &str = "routed";
+/// The chain for routed packets from an untrusted interface that could become VXLAN.
+const UNTRUSTED: &str = "untrusted";
 
 /// The TCP flag of both packets that carry an MSS.
 const SYN: u8 = 0x02;
@@ -163,7 +178,7 @@ pub(super) fn table(filter: &Filter) -> Table {
     // This chain writes to packets, which recent kernels forbid in a user namespace. They refuse
     // the whole table even if no rule jumps to the chain, so it is added only with VXLAN.
     if filter.vxlan_port.is_some() {
-        table.add_chain(DISGUISED, disguised(filter));
+        table.add_chain(DISGUISED, disguised());
     }
     table.chains.extend(output(filter));
     if let Some(interfaces) = &filter.interfaces {
@@ -171,7 +186,11 @@ pub(super) fn table(filter: &Filter) -> Table {
         let names = interfaces.iter().map(String::as_str).chain(["lo"]);
         table.add_set(TRUSTED, Set::interfaces(names));
         table.add_set(PEER_PORTS, Set::ports(filter.peer_ports.iter().copied()));
-        table.add_chain("postrouting", postrouting());
+        table.add_chain("postrouting", postrouting(filter));
+        if let Some(port) = filter.vxlan_port {
+            table.add_chain(ROUTED, routed(port));
+            table.add_chain(UNTRUSTED, untrusted());
+        }
     }
 
     let mesh_udp = filter.mesh_udp.iter().copied().chain(filter.vxlan_port);
@@ -214,6 +233,17 @@ fn input(filter: &Filter) -> Chain {
             .goto(CONTAINER),
     );
     if let Some(port) = filter.vxlan_port {
+        if filter.interfaces.is_some() {
+            rules.extend(SOURCES.map(|(ip, sources)| {
+                Rule::new(DropReason::UntrustedArrival)
+                    .dport(port)
+                    .l4proto(UDP)
+                    .iifname_not_in(TRUSTED)
+                    .nfproto(ip)
+                    .ip_saddr_in(ip, sources)
+                    .drop_counted(Blame::InputPort)
+            }));
+        }
         rules.push(
             Rule::new(DropReason::NotFromPeer)
                 .dport(port)
@@ -301,16 +331,6 @@ fn forward(filter: &Filter) -> Chain {
                     .drop(),
             );
         }
-        if filter.interfaces.is_some() {
-            let ends = [RuleBuilder::iifname_not_in, RuleBuilder::oifname_not_in];
-            rules.extend(ends.map(|is_not_in| {
-                let rule = Rule::new(DropReason::ForwardedVxlan)
-                    .l4proto(UDP)
-                    .dport(port)
-                    .with(has_vxlan_source_port);
-                is_not_in(rule, TRUSTED).counter().drop()
-            }));
-        }
     }
     for (protocol, ports) in MESH_PORTS {
         rules.push(
@@ -323,32 +343,32 @@ fn forward(filter: &Filter) -> Chain {
     }
     rules.extend(outbound::exit_rules(&filter.inbound));
     if filter.vxlan_port.is_some() {
-        rules.extend(like_vxlan());
+        rules.extend(like_vxlan(DISGUISED));
     }
     pipeline::FILTER_FORWARD.with(rules)
 }
 
-/// Returns the rules that find the packets which could become VXLAN, whatever their protocol and
-/// ports.
-fn like_vxlan() -> Vec<Rule> {
+/// Returns the rules that send to `chain` the packets which could become VXLAN, whatever their
+/// protocol and ports.
+fn like_vxlan(chain: &str) -> Vec<Rule> {
     // VXLAN sets only the flag that declares its VNI valid (RFC 7348).
     let mut rules = vec![
         Rule::new("like VXLAN")
             .eq(VXLAN_FLAGS, [8, 0, 0, 0])
-            .goto(DISGUISED),
+            .goto(chain),
     ];
     for next in EXTENSION_HEADERS {
         rules.push(
             Rule::new("extension header")
                 .nfproto(IpVersion::V6)
                 .eq(IP6_NEXTHDR, next)
-                .goto(DISGUISED),
+                .goto(chain),
         );
     }
     rules
 }
 
-fn disguised(filter: &Filter) -> Chain {
+fn disguised() -> Chain {
     let mut rules = Vec::new();
     for (ip, sources) in SOURCES {
         rules.extend([
@@ -356,16 +376,19 @@ fn disguised(filter: &Filter) -> Chain {
                 .iifgroup_not(GROUP)
                 .nfproto(ip)
                 .ip_saddr_in(ip, sources)
-                .with(is_on_trusted_interface(filter))
                 .accept(),
-            Rule::new("not VXLAN of this host")
-                .nfproto(ip)
-                .with(has_high_ttl(ip))
-                .set(ip.ttl(), LOW_TTL)
-                .build(),
+            lower_ttl(ip),
         ]);
     }
     Chain::regular(rules)
+}
+
+fn lower_ttl(ip: IpVersion) -> Rule {
+    Rule::new("not VXLAN of this host")
+        .nfproto(ip)
+        .with(has_high_ttl(ip))
+        .set(ip.ttl(), LOW_TTL)
+        .build()
 }
 
 /// Returns the chain against addresses that this host's programs must not use, if there are
@@ -400,8 +423,8 @@ fn snat_address_rules(filter: &Filter, field: fn(RuleBuilder, IpAddr) -> RuleBui
     rules.collect()
 }
 
-fn postrouting() -> Chain {
-    pipeline::FILTER_POSTROUTING.with(vec![
+fn postrouting(filter: &Filter) -> Chain {
+    let mut rules = vec![
         Rule::new(DropReason::UntrustedInterface)
             .with(has_vxlan_source_port)
             .oifname_not_in(TRUSTED)
@@ -410,7 +433,44 @@ fn postrouting() -> Chain {
             .fib_saddr_local()
             .counter()
             .drop(),
-    ])
+    ];
+    if filter.vxlan_port.is_some() {
+        // This matches no packet without an input interface. That of a tunnel's own packets is the
+        // tunnel, so the chain's drops also ask for a foreign source.
+        let rule = Rule::new("routed by this host").iifgroup_not(GROUP);
+        rules.push(rule.goto(ROUTED));
+    }
+    pipeline::FILTER_POSTROUTING.with(rules)
+}
+
+fn routed(vxlan_port: u16) -> Chain {
+    let mut rules = vec![Rule::new("to a container").oifgroup(GROUP).accept()];
+    for is_not_in in [RuleBuilder::iifname_not_in, RuleBuilder::oifname_not_in] {
+        let rule = Rule::new(DropReason::ForwardedVxlan)
+            .l4proto(UDP)
+            .dport(vxlan_port)
+            .with(has_vxlan_source_port);
+        rules.push(
+            is_not_in(rule, TRUSTED)
+                .fib_saddr_not_local()
+                .counter()
+                .drop(),
+        );
+    }
+    rules.push(
+        Rule::new("from a trusted interface")
+            .iifname_in(TRUSTED)
+            .accept(),
+    );
+    rules.extend(like_vxlan(UNTRUSTED));
+    Chain::regular(rules)
+}
+
+fn untrusted() -> Chain {
+    let own = Rule::new("of a tunnel of this host").fib_saddr_local();
+    let mut rules = vec![own.accept()];
+    rules.extend(IpVersion::ALL.map(lower_ttl));
+    Chain::regular(rules)
 }
 
 /// Matches packets that have arrived on an interface which may carry VXLAN.
