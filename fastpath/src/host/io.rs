@@ -4,6 +4,7 @@
 mod affecting;
 #[expect(clippy::wildcard_enum_match_arm, reason = "newer kernels send more")]
 mod inspector;
+mod named;
 mod neighbours;
 mod ranges;
 mod trusted;

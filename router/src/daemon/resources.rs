@@ -10,6 +10,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use anyhow::Context as _;
+use ipnet::IpNet;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use weft_fastpath::link::Owner;
@@ -18,7 +19,7 @@ use weft_gossip::io::Transport;
 
 use super::refusal::check_mtu;
 use crate::api::io::server::{Api, IncomingCall};
-use crate::config::{Config, Mtu};
+use crate::config::{Config, Ipv6Addresses, Mtu};
 use crate::containers::io::attach::AttachSocket;
 use crate::reconcile::io::bridge::BridgeClaim;
 use crate::reconcile::io::taken_ports::{TakenPorts, unless_taken};
@@ -193,12 +194,7 @@ async fn container_mtu(
     let mtu = match config.mtu.map(|mtu| u32::from(mtu.get())).or(in_use) {
         Some(mtu) => mtu,
         None => {
-            let peers: Vec<_> = config
-                .peers
-                .iter()
-                .filter_map(|peer| Some(peer.address()?.ip()))
-                .collect();
-            let measured = fastpath.inspector().container_mtu(&peers).await?;
+            let measured = underlay_mtu(fastpath, config).await?;
             measured.clamp(*Mtu::VALID.start(), *Mtu::VALID.end())
         }
     };
@@ -206,4 +202,29 @@ async fn container_mtu(
     // would keep the service manager from trying again.
     check_mtu(config, mtu).map_err(anyhow::Error::msg)?;
     Ok(mtu)
+}
+
+/// Returns the largest container MTU that fits the interfaces and the peers which the settings
+/// name, and else the default route.
+async fn underlay_mtu(fastpath: &Fastpath, config: &Config) -> anyhow::Result<u32> {
+    let inspector = fastpath.inspector();
+    let peers: Vec<_> = config
+        .peers
+        .iter()
+        .filter_map(|peer| Some(peer.address()?.ip()))
+        .collect();
+    let mut networks = config.trusted_subnets.clone();
+    networks.extend(config.listen.map(IpNet::from));
+    let native = config.native_routing.as_ref().map(|name| name.as_str());
+    let Some(mut named) = inspector.container_mtu_on(&networks, native).await? else {
+        return Ok(inspector.container_mtu(&peers).await?);
+    };
+    // Sleeve fragments what a trusted tunnel cannot carry, so that tunnel does not rule IPv6 out.
+    if config.ipv6.is_some() {
+        named = named.max(Ipv6Addresses::SMALLEST_MTU);
+    }
+    if peers.is_empty() {
+        return Ok(named);
+    }
+    Ok(named.min(inspector.container_mtu(&peers).await?))
 }

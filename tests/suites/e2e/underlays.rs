@@ -1,6 +1,7 @@
 //! The choice of a path on ordinary hosts. `WEFT_SEEDS` sets how many underlays are drawn.
 
 mod clouds;
+mod interfaces;
 mod two_networks;
 
 use std::net::IpAddr;

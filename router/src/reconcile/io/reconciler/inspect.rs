@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use ipnet::IpNet;
 use weft_api::{ApiError, Code, Command, Diagnosis, Finding, Problem, Remedy, Response, Severity};
 use weft_fastpath::{Error, Fastpath, Support};
 
@@ -78,7 +79,7 @@ async fn add_host_lines(
     };
     lines.extend(listening.held_lines(&desired.local.host));
     // Ignore a netlink error here, because the kernel support check has already reported it.
-    if let Ok(most) = fastpath.inspector().container_mtu(peers).await {
+    if let Ok(most) = largest_mtu(fastpath, desired, peers).await {
         let line = host::mtu_line(
             &desired.local.host,
             desired.local.links.mtu,
@@ -96,6 +97,25 @@ async fn add_host_lines(
     }
     lines.push(host::clock_line());
     diagnosis.add(lines, &desired.local.host.nickname);
+}
+
+/// Returns the largest container MTU that fits the paths to `peers`. A founder has none, and is
+/// judged by the interfaces that its settings name.
+async fn largest_mtu(
+    fastpath: &Fastpath,
+    desired: &DesiredKernel,
+    peers: &[IpAddr],
+) -> Result<u32, Error> {
+    let inspector = fastpath.inspector();
+    let mut networks = desired.trusted_subnets.clone();
+    networks.extend(desired.listen.map(IpNet::from));
+    let native = desired.native.as_ref().map(|one| one.interface.as_str());
+    if peers.is_empty()
+        && let Some(named) = inspector.container_mtu_on(&networks, native).await?
+    {
+        return Ok(named);
+    }
+    inspector.container_mtu(peers).await
 }
 
 /// Reports whether the kernel supports each device type, and whether unused interfaces are left
