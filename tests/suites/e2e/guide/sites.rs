@@ -12,12 +12,13 @@ use super::{copy_archive, page};
 
 /// What the page expects on each host. The names of the hosts come on the standard input.
 const PREPARE: &str = "set -e; cp $PWD/weft /usr/local/bin/; cat >> /etc/hosts";
+const GUIDE: &str = "docs/multi-site.md";
 
-/// Follows sections on sites with these names, numbers of hosts, and edges.
-fn follow(headings: &[&str], sites: &[(&str, usize, Edge)]) -> Result<()> {
+/// Follows the sections of pages on sites with these names, numbers of hosts, and edges.
+fn follow(sections: &[(&str, &str)], sites: &[(&str, usize, Edge)]) -> Result<()> {
     let mut steps = Vec::new();
-    for heading in headings {
-        steps.extend(page::section("docs/multi-site.md", heading)?);
+    for (path, heading) in sections {
+        steps.extend(page::section(path, heading)?);
     }
     scenario(|fabric| {
         let mut hosts = Vec::new();
@@ -110,7 +111,7 @@ fn log_in(client: &Machine, server: &Machine) -> Result<()> {
 #[test]
 fn two_clouds() -> Result<()> {
     follow(
-        &["## Two clouds"],
+        &[(GUIDE, "## Two clouds")],
         &[("paris", 3, Edge::OneToOne), ("tokyo", 3, Edge::OneToOne)],
     )
 }
@@ -118,7 +119,10 @@ fn two_clouds() -> Result<()> {
 #[test]
 fn an_office_behind_nat() -> Result<()> {
     follow(
-        &["## An office behind NAT", "## Routed subnets"],
+        &[
+            (GUIDE, "## An office behind NAT"),
+            ("docs/routed-subnets.md", "## Announce a subnet"),
+        ],
         &[("paris", 1, Edge::Public), ("office", 2, Edge::Nat)],
     )
 }
@@ -126,7 +130,7 @@ fn an_office_behind_nat() -> Result<()> {
 #[test]
 fn two_sites_behind_nat() -> Result<()> {
     follow(
-        &["## Two sites behind NAT"],
+        &[(GUIDE, "## Two sites behind NAT")],
         &[("lyon", 1, Edge::Nat), ("nice", 1, Edge::Nat)],
     )
 }
@@ -134,7 +138,7 @@ fn two_sites_behind_nat() -> Result<()> {
 #[test]
 fn a_hub_with_spokes() -> Result<()> {
     follow(
-        &["## Hub and spoke"],
+        &[(GUIDE, "## Hub and spoke")],
         &[
             ("hub", 2, Edge::Public),
             ("shop", 1, Edge::Nat),
@@ -146,7 +150,7 @@ fn a_hub_with_spokes() -> Result<()> {
 #[test]
 fn a_running_cluster_gets_its_second_site() -> Result<()> {
     follow(
-        &["## Adding a site"],
+        &[(GUIDE, "## Adding a site")],
         &[("paris", 2, Edge::Public), ("tokyo", 1, Edge::Nat)],
     )
 }
