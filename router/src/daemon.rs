@@ -16,6 +16,7 @@
 mod audit;
 mod boot;
 mod catalogue;
+mod catch_up;
 mod refusal;
 mod reload;
 mod resources;
@@ -64,6 +65,7 @@ use crate::store::io::{Loaded, Store, Writer, protection};
 use audit::Audit;
 pub use boot::guard;
 pub use catalogue::idle_metrics;
+use catch_up::CatchUp;
 pub use refusal::{check, overlapping_routes};
 use reload::Reloader;
 pub use reload::{ConfigSource, Reloaded};
@@ -207,6 +209,7 @@ struct Daemon {
     calls: mpsc::Receiver<IncomingCall>,
     signals: signals::Signals,
     callers: Callers,
+    catch_up: CatchUp<IncomingCall>,
     detached: Detached,
     /// The router is leaving the cluster, so new calls are rejected.
     leaving: bool,
@@ -292,6 +295,7 @@ impl Daemon {
             calls,
             signals,
             callers: Callers::default(),
+            catch_up: CatchUp::new(),
             detached: Detached::default(),
             leaving: false,
             must_stop: false,
@@ -312,6 +316,9 @@ impl Daemon {
         secret_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             self.node.set_clock(clock::unix_time(), clock::now());
+            while let Some(call) = self.catch_up.poll_call(clock::now()) {
+                self.handle_call(call);
+            }
             self.execute();
             self.handle_timers();
             if let Some(audit) = &mut self.audit {
@@ -344,6 +351,7 @@ impl Daemon {
                 answer = self.answers.recv() => match answer {
                     Some(Answer::Report(report)) => self.handle_kernel(report),
                     Some(Answer::Inspected(call, result)) => self.answer(call, result),
+                    Some(Answer::CaughtUp(number)) => self.catch_up.handle_answer(number),
                     Some(Answer::TornDown(call, errors)) => {
                         return Ok(StopReason::TornDown(call, errors));
                     }
@@ -378,7 +386,8 @@ impl Daemon {
                 () = clock::sleep_until(Some(problem_log.next_update())), if !self.leaving => {
                     self.node.log_problems(problem_log, clock::now());
                 }
-                // The next iteration handles the timer.
+                // The next iteration handles these timers.
+                () = clock::sleep_until(self.catch_up.poll_timeout()) => {}
                 () = clock::sleep_until(self.node.poll_timeout()) => {}
             }
         }
@@ -715,6 +724,10 @@ impl Daemon {
             let _ = call
                 .reply
                 .send(source.launch.clone().map(Response::Settings));
+        } else if matches!(call.request, Request::Metrics) && !self.catch_up.is_behind() {
+            // `weft status` sends this request. Plugins send `Status`, and must not wait.
+            let number = self.catch_up.hold(call, clock::now());
+            self.send_job(Job::CatchUp(number));
         } else {
             self.handle_call(call);
         }

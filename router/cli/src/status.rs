@@ -66,10 +66,7 @@ pub(super) fn wait(
     let deadline = clock::now() + Duration::from_millis(limit.as_millis());
     loop {
         let client = context.client.clone().within(COUNTERS_TIMEOUT);
-        let answer = client
-            .call(&Request::Status)
-            .map_err(CliError::from)
-            .and_then(read);
+        let answer = fetch(&client);
         let is_late = deadline <= clock::now();
         match answer {
             Ok(status) => match health::obstacle(&status) {

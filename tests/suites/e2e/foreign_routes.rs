@@ -165,3 +165,28 @@ fn a_rule_that_no_lookup_shows_is_an_error_while_it_costs_packets() -> Result<()
         .map(drop)
     })
 }
+
+#[test]
+fn status_answers_for_the_route_that_was_added_just_before() -> Result<()> {
+    scenario(|fabric| {
+        let machines = Machine::several(fabric, 1)?;
+        let host = &machines[0];
+        host.shell("./weft init && ./weft expose")?;
+        let app = first_address(&host.shell("ip netns add app && ./weft attach app")?)?;
+        host.shell("./weft status --wait")?;
+        for _ in 0..5 {
+            for (verb, is_healthy) in [("add", false), ("del", true)] {
+                let line = format!("ip route {verb} {app} via 192.0.2.9 && ./weft status");
+                let begin = deadline::now();
+                let shown = host.run(&line, "")?.stdout;
+                // A starved router answers from its last report after a second.
+                let is_late = begin.elapsed() >= Duration::from_secs(1);
+                ensure!(
+                    is_late || shown.contains("is healthy") == is_healthy,
+                    "{line}: {shown}"
+                );
+            }
+        }
+        Ok(())
+    })
+}

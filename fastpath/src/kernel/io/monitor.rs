@@ -170,7 +170,14 @@ impl Monitor {
         } else {
             sleep_until(due).await;
         }
+        self.pending()
+    }
 
+    /// Returns the notifications that have arrived since the previous result, without waiting.
+    ///
+    /// # Errors
+    /// As [`Self::changed`].
+    pub fn pending(&mut self) -> Result<BTreeSet<KernelNotification>, Error> {
         for _ in 0..BATCH {
             self.buffer.clear();
             // Read the socket directly. Through tokio, the cooperative budget would run out after a

@@ -63,6 +63,9 @@ pub enum Job {
     /// Run the host checks for a diagnostic call and reply. The path MTU is checked towards the
     /// given peer addresses.
     Inspect(CallId, Inspection, Vec<IpAddr>),
+    /// Look at all that has changed in the kernel until now, report, and then answer with this
+    /// number.
+    CatchUp(u64),
     /// Remove all of Weft's kernel objects, and exit.
     Teardown(CallId),
 }
@@ -75,6 +78,8 @@ pub enum Answer {
     Report(KernelReport),
     /// The answer to a call.
     Inspected(CallId, Result<Response, ApiError>),
+    /// The reports before this one cover the [`Job::CatchUp`] with this number.
+    CaughtUp(u64),
     /// The teardown has finished, with these errors.
     TornDown(CallId, Vec<String>),
 }
@@ -171,6 +176,7 @@ impl Reconciler {
                 Some(Job::Inspect(call, inspection, peers)) => {
                     self.inspect(call, inspection, &peers).await
                 }
+                Some(Job::CatchUp(number)) => self.catch_up(number).await,
                 Some(Job::Teardown(call)) => return self.tear_down(call).await,
                 Some(Job::Update(_)) | None => {}
             }
@@ -307,6 +313,20 @@ impl Reconciler {
             .into_iter()
             .filter(|one| !before.problems.contains(one));
         diagnosis.add(new.map(Finding::from), nickname);
+    }
+
+    /// Handles the pending notifications and reads the sysctls, because the user may have just
+    /// changed the kernel.
+    async fn catch_up(&mut self, number: u64) {
+        for wakeup in self.monitors.pending() {
+            self.handle_wakeup(wakeup).await;
+        }
+        self.changed.settings = true;
+        // The discovery of interfaces relies on its repeat at the next poll.
+        let is_discovery_due = self.fastpath.discovery.is_due;
+        self.apply_changes(self.status.clone()).await;
+        self.fastpath.discovery.is_due |= is_discovery_due;
+        self.send(Answer::CaughtUp(number)).await;
     }
 
     async fn tear_down(&mut self, call: CallId) {

@@ -115,6 +115,18 @@ impl Monitors {
         }
     }
 
+    /// Returns the notifications that [`Self::next`] is still collecting. That also finds a monitor
+    /// that has failed.
+    pub(super) fn pending(&mut self) -> Vec<Wakeup> {
+        let take = |monitor: &mut Option<Monitor>| {
+            let pending = monitor.as_mut()?.pending().ok();
+            pending.filter(|all| !all.is_empty())
+        };
+        let links = take(&mut self.links).map(Wakeup::Notifications);
+        let nftables = take(&mut self.nftables).map(|_| Wakeup::Nftables);
+        links.into_iter().chain(nftables).collect()
+    }
+
     /// Waits for the next event. Cancel safe.
     pub(super) async fn next(&mut self, desired: &DesiredKernel) -> Wakeup {
         loop {
