@@ -268,7 +268,10 @@ impl VipController {
     }
 
     /// Returns this host's SNAT address in each IP version.
-    fn snat_addresses(&self, containers: &Containers) -> impl Iterator<Item = IpAddr> + use<> {
+    pub(crate) fn snat_addresses(
+        &self,
+        containers: &Containers,
+    ) -> impl Iterator<Item = IpAddr> + use<> {
         let address = containers.snat.address().map(Ipv4Net::from);
         let all = self.settings.with_ipv6(address.as_slice());
         all.into_iter().map(|net| net.addr())

@@ -139,6 +139,10 @@ pub struct ThisPeer {
     /// The host's addresses on its bridge.
     #[serde(default)]
     pub bridge_addresses: Vec<IpAddr>,
+    /// The addresses from which this host forwards the clients of a VIP to backends on other hosts.
+    /// It has them only while it may own a VIP. JSON omits `[]`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub snat_addresses: Vec<IpAddr>,
 }
 
 /// A session with a peer, or the attempt to establish one.

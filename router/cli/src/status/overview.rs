@@ -239,6 +239,13 @@ fn host(status: &Status) -> String {
             format!("{}, not exposed", spaced(&peer.bridge_addresses)),
         );
     }
+    if !peer.snat_addresses.is_empty() {
+        let addresses = spaced(&peer.snat_addresses);
+        row(
+            "SNAT",
+            format!("{addresses}, as which remote backends see VIPs' clients"),
+        );
+    }
 
     let vips = [
         ("Published", "publish", published_lines(status)),

@@ -76,6 +76,13 @@ fn the_snat_address_outlasts_a_restart_and_ends_with_the_vip() -> Result<()> {
         let source = lab.source()?;
         let own = lab.hosts[0].status()?["peer"]["bridge_addresses"].clone();
         ensure!(own.as_array().is_some_and(|all| all.len() == 1) && own[0] != source.to_string());
+        let shown = lab.hosts[0].status()?["peer"]["snat_addresses"].take();
+        ensure!(shown == serde_json::json!([source]), "{shown}");
+        ensure!(
+            lab.hosts[0]
+                .expect(&["status"])?
+                .contains(&format!(" {source}, "))
+        );
         ensure!(
             lab.hosts[0]
                 .weft(&["ipam", "release", "--id", "/snat"])?

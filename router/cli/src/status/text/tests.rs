@@ -52,6 +52,7 @@ pub(crate) fn status() -> Status {
         address: None,
         relay_reason: None,
         bridge_addresses: vec![[10, 47, 255, 0].into()],
+        snat_addresses: Vec::new(),
         exposed: true,
         version: Some("0.1.0".to_owned()),
         name: name.to_owned(),
