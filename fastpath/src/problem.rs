@@ -17,6 +17,8 @@ pub enum Component {
     Fdb,
     /// The VXLAN device.
     Fastpath,
+    /// The kernel's support for VXLAN devices.
+    VxlanModule,
     /// Native routing.
     Native,
     /// The VXLAN source filter. It must be installed before a VXLAN device is created.
@@ -75,7 +77,7 @@ impl Component {
         match self {
             Self::Bridge | Self::Fdb | Self::OtherAddresses => "bridge",
             Self::Removal => "detach",
-            Self::Fastpath => "fastpath",
+            Self::Fastpath | Self::VxlanModule => "fastpath",
             Self::HostPorts => "host-ports",
             Self::VipRules | Self::VipAddresses => "vips",
             Self::Native => "native",
@@ -112,6 +114,7 @@ impl Component {
                 | Self::OtherRoutingRules
                 | Self::OtherAddresses
                 | Self::Sockets
+                | Self::VxlanModule
                 | Self::InnerMtu
         )
     }

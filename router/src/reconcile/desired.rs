@@ -415,6 +415,19 @@ impl DesiredKernel {
         )
     }
 
+    /// Returns the problem that the kernel has no VXLAN devices.
+    pub(super) fn vxlan_module_problem(&self) -> Problem {
+        // The kernel loads the module on demand, so `modprobe` alone would fail too.
+        let mut remedy =
+            "install and allow the module vxlan; after an upgrade of the kernel, reboot".to_owned();
+        if self.local.links.sleeve.is_some() {
+            let setting = self.local.host.setting("no-fastpath");
+            remedy = format!("{remedy}; to stay with sleeve, set {setting}");
+        }
+        let text = "the kernel does not support VXLAN devices";
+        Problem::error(Code::VxlanFailed, "vxlan", text, remedy)
+    }
+
     /// Returns the host prerequisites of this state.
     #[must_use]
     pub fn needs(&self) -> Needs {

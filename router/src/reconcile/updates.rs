@@ -101,6 +101,15 @@ impl KernelStatus {
         lines
     }
 
+    /// Returns [`Self::lines`] for a router that may not use fastpath, and so needs no VXLAN.
+    pub(crate) fn lines_without_fastpath(&self) -> Vec<Finding> {
+        let mut lines = self.lines();
+        if let Some(unused) = self.problems.of(Component::VxlanModule) {
+            lines.retain(|line| line.problem() != Some(unused));
+        }
+        lines
+    }
+
     /// Returns whether a component is in the desired state, or the message of its first problem.
     pub(crate) fn check(&self, part: Component) -> Result<(), String> {
         match self.problems.of(part) {
@@ -111,7 +120,8 @@ impl KernelStatus {
 
     /// Returns whether VXLAN works, or why not; `None` if it is disabled or could not be tried.
     pub(crate) fn fastpath(&self) -> Option<Result<(), String>> {
-        match self.check(Component::Fastpath) {
+        let module = self.check(Component::VxlanModule);
+        match module.and(self.check(Component::Fastpath)) {
             Ok(()) if !self.has_vxlan => None,
             result => Some(result),
         }

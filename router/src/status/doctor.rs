@@ -105,7 +105,11 @@ impl Overview<'_> {
         let arrival = self.observed.drops.arrival_problem(host, self.now);
         add(findings, arrival);
         if let Some(kernel) = self.updates.status() {
-            add(findings, kernel.lines());
+            if network.forwarding.allows_plaintext() {
+                add(findings, kernel.lines());
+            } else {
+                add(findings, kernel.lines_without_fastpath());
+            }
         }
         add(findings, self.observed.kube_problems.iter().cloned());
         add(findings, self.silent_kube_finding());

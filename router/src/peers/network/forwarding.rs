@@ -79,6 +79,11 @@ impl Forwarding {
         self.trusted_interfaces.as_ref().filter(|_| has_secret)
     }
 
+    /// Whether frames may be unencrypted on any path, as fastpath needs.
+    pub(crate) fn allows_plaintext(&self) -> bool {
+        self.datapaths.config().plaintext != Plaintext::Within(Vec::new())
+    }
+
     /// Returns the underlay address of a peer.
     pub(super) fn address(&self, peer: PeerName) -> Option<IpAddr> {
         self.datapaths.peer(peer)?.profile().address

@@ -212,7 +212,12 @@ async fn write_links(
     status: &mut KernelStatus,
 ) -> bool {
     let health = |status: &KernelStatus| {
-        [Component::Bridge, Component::Fastpath].map(|part| status.problems.of(part).is_none())
+        let parts = [
+            Component::Bridge,
+            Component::Fastpath,
+            Component::VxlanModule,
+        ];
+        parts.map(|part| status.problems.of(part).is_none())
     };
     let before = health(status);
     let no_filter = status.problems.of(Component::SourceFilter).cloned();
@@ -223,8 +228,14 @@ async fn write_links(
         && desired.vni.is_some()
     {
         let no_device = report.no_vxlan.get(&Underlay::V4);
+        status.has_vxlan = no_filter.is_none() && no_device.is_none();
+        let lacks_module = no_device.is_some_and(|error| error.errno() == Some(libc::EOPNOTSUPP));
+        status.problems.set(
+            Component::VxlanModule,
+            lacks_module.then(|| desired.vxlan_module_problem()),
+        );
+        let no_device = no_device.filter(|_| !lacks_module);
         let obstacle = no_filter.or_else(|| no_device.cloned().map(Problem::from));
-        status.has_vxlan = obstacle.is_none();
         status.problems.set(
             Component::Fastpath,
             obstacle.map(|cause| desired.vxlan_problem(cause)),

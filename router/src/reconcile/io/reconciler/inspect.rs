@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use weft_api::{ApiError, Code, Command, Diagnosis, Finding, Problem, Remedy, Response, Severity};
+use weft_api::{ApiError, Code, Command, Diagnosis, Finding, Problem, Remedy, Response};
 use weft_fastpath::{Error, Fastpath, Support};
 
 use crate::reconcile::io::host::{self, Listening};
@@ -123,24 +123,26 @@ async fn largest_mtu(
 fn support_lines(support: &Support) -> Vec<Finding> {
     let mut lines = Vec::new();
     let modules = [
-        ("bridge", support.bridge, Severity::Error),
-        ("veth", support.veth, Severity::Error),
-        ("vxlan", support.vxlan, Severity::Warning),
+        ("bridge", support.bridge),
+        ("veth", support.veth),
+        ("vxlan", support.vxlan),
     ];
-    for (module, is_supported, severity) in modules {
+    for (module, is_supported) in modules {
         lines.push(if is_supported {
             Finding::passed("kernel", format!("{module} devices are supported"))
+        } else if module == "vxlan" {
+            // A router that may use fastpath has a problem of its own for that.
+            Finding::skipped(
+                "kernel",
+                "vxlan devices are not supported; only fastpath needs them",
+            )
         } else {
             // The kernel loads these modules on demand, so `modprobe` alone would fail too.
             let remedy = format!(
                 "install and allow the module {module}; after an upgrade of the kernel, reboot"
             );
             let text = format!("{module} devices are not supported");
-            Problem {
-                severity,
-                ..Problem::error(Code::ModuleMissing, module, text, remedy)
-            }
-            .into()
+            Problem::error(Code::ModuleMissing, module, text, remedy).into()
         });
     }
     if support.leftovers.is_empty() {
@@ -168,7 +170,7 @@ mod tests {
     use crate::reconcile::io::host::tests::assert_problem;
 
     #[test]
-    fn only_a_module_that_every_container_needs_is_an_error() {
+    fn only_a_module_that_every_container_needs_is_a_problem() {
         let all = Support {
             bridge: true,
             veth: true,
@@ -189,6 +191,6 @@ mod tests {
             vxlan: false,
             ..all
         });
-        assert!(!assert_problem(without_vxlan, Code::ModuleMissing).is_error());
+        assert!(without_vxlan.iter().all(|line| line.problem().is_none()));
     }
 }
