@@ -1,5 +1,8 @@
 //! Hosts with more interfaces than the one that carries the overlay.
 
+use std::net::UdpSocket;
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
 use weft_tests::host::{attach_each, cluster, wait_all_on};
 use weft_tests::problems::{Code, in_doctor, wait_problem};
@@ -116,5 +119,42 @@ fn the_interface_is_named_on_which_the_vxlan_of_a_peer_is_dropped() -> Result<()
             Ok(hosts[0].expect(&["status"])?.contains("untrusted-arrival"))
         })?;
         wait_all_on(&hosts, "sleeve")
+    })
+}
+
+/// The guest sends with the address of a peer, which the host's other rules let pass.
+#[test]
+fn vxlan_is_not_routed_from_an_interface_without_a_trusted_address() -> Result<()> {
+    scenario(|fabric| {
+        let mut hosts = fabric.hosts(3)?;
+        cluster(&mut hosts, &[TRUST])?;
+        wait_all_on(&hosts, "fastpath")?;
+        let guest = fabric.container("guest")?;
+        let (forged, victim) = (hosts[1].address(), hosts[2].address());
+        let script = format!(
+            "ip link add tap0 up type veth peer name eth0 netns {guest}
+            ip address add 172.17.0.1/24 dev tap0
+            sysctl -w net.ipv4.ip_forward=1 net.ipv4.conf.all.rp_filter=0
+            sysctl -w net.ipv4.conf.tap0.rp_filter=0
+            ip -n {guest} link set eth0 up
+            ip -n {guest} address add 172.17.0.2/24 dev eth0
+            ip -n {guest} address add {forged} dev eth0
+            ip -n {guest} route add default via 172.17.0.1",
+            guest = guest.netns().name()
+        );
+        shell(&hosts[0], &script)?;
+        let socket = guest.netns().run(|| Ok(UdpSocket::bind((forged, 600))?))?;
+        let receiver = hosts[2]
+            .netns()
+            .run(|| Ok(UdpSocket::bind((victim, 7000))?))?;
+        receiver.set_read_timeout(Some(Duration::from_millis(200)))?;
+        deadline::until_true("only the VXLAN is dropped", LIMIT, || {
+            for port in [6784, 7000] {
+                socket.send_to(&[8, 0, 0, 0, 0, 0, 1, 0], (victim, port))?;
+            }
+            let is_dropped = hosts[0].status()?["drops"]["forwarded-vxlan"].is_number();
+            Ok(receiver.recv(&mut [0; 8]).is_ok() && is_dropped)
+        })
+        .map(drop)
     })
 }
