@@ -24,7 +24,7 @@
 //! its own counters and replay window.
 //!
 //! Under load, frames wait in per-flow queues (`queue.rs`) before they are sent, relayed or
-//! injected.
+//! injected. Without load, the traffic decides whether a thread polls, naps or sleeps (`wait.rs`).
 //!
 //! A container's MTU never depends on the path, because sleeve fragments any frame that exceeds the
 //! path MTU.
@@ -71,7 +71,6 @@ mod inter_site;
 pub mod io;
 mod ip;
 pub mod keys;
-mod moderation;
 mod offload;
 mod overload;
 pub mod packet;
@@ -92,6 +91,7 @@ pub mod session;
 pub mod sim;
 pub mod suite;
 mod transit;
+mod wait;
 
 #[cfg(any(test, feature = "sim"))]
 pub use coalesce::tcp::model as rejoin_model;

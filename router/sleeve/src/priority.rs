@@ -41,19 +41,23 @@ const THREAD_PERCENT: u32 = 80;
 /// How far the threads may be ahead of their budget.
 const BURST: Duration = Duration::from_millis(20);
 
-/// How long a thread was on a CPU, and in a run queue.
+/// How long a thread was on a CPU, in a run queue, and polling in either place.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct CpuTimes {
     pub(crate) ran: Duration,
     pub(crate) waited: Duration,
+    pub(crate) polled: Duration,
 }
 
 impl CpuTimes {
-    /// Returns the growth since an earlier reading.
+    /// Returns the growth since an earlier reading. A polling thread yields of its own accord, so
+    /// that time is no wait.
     pub(crate) fn since(self, earlier: Self) -> Self {
+        let polled = self.polled.saturating_sub(earlier.polled);
         Self {
             ran: self.ran.saturating_sub(earlier.ran),
-            waited: self.waited.saturating_sub(earlier.waited),
+            waited: self.waited.saturating_sub(earlier.waited + polled),
+            polled,
         }
     }
 
@@ -159,6 +163,11 @@ impl Priority {
         self.state = State::Normal { is_busy: false };
     }
 
+    /// Whether the threads had traffic in the last sample.
+    pub(crate) fn is_busy(&self) -> bool {
+        !matches!(self.state, State::Normal { is_busy: false })
+    }
+
     /// Whether a lease runs. Its samples must be on time, even if a real-time thread spins.
     pub(crate) fn has_lease(&self) -> bool {
         !matches!(self.state, State::Normal { .. } | State::Suspected { .. })
@@ -196,6 +205,14 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
+    fn times(ran: Duration, waited: Duration) -> CpuTimes {
+        CpuTimes {
+            ran,
+            waited,
+            polled: Duration::ZERO,
+        }
+    }
+
     /// A model of a host whose threads always have work.
     struct Host {
         priority: Priority,
@@ -231,7 +248,7 @@ mod tests {
                 }
                 now += period;
                 let waited = period - ran;
-                let threads = vec![CpuTimes { ran, waited }; self.threads as usize];
+                let threads = vec![times(ran, waited); self.threads as usize];
                 let cpus = NonZero::new(self.cpus).unwrap();
                 self.priority.handle_sample(&threads, cpus, now);
             }
@@ -242,6 +259,15 @@ mod tests {
     #[test]
     fn a_thread_that_shares_a_busy_cpu_with_its_containers_stays_in_its_class() {
         assert_eq!(Host::new(2, 1).run(60, 33), 0.0);
+    }
+
+    #[test]
+    fn a_thread_that_yields_while_it_polls_is_not_starved() {
+        let period = Duration::from_millis(100);
+        let mut total = times(period / 10, period * 9 / 10);
+        assert!(are_starved(&[total.since(CpuTimes::default())], period));
+        total.polled = period * 8 / 10;
+        assert!(!are_starved(&[total.since(CpuTimes::default())], period));
     }
 
     #[test]
@@ -280,7 +306,7 @@ mod tests {
             if now > start + Duration::from_secs(5) {
                 outside += uncounted;
             }
-            priority.handle_sample(&[CpuTimes { ran, waited }], NonZero::<u32>::MIN, now);
+            priority.handle_sample(&[times(ran, waited)], NonZero::<u32>::MIN, now);
         }
         assert!(outside < Duration::from_secs(1), "{outside:?}");
     }

@@ -336,6 +336,11 @@ fn sleeve(data: &dataplane::Counters) -> Vec<Counter> {
             "Time that sleeve has spent in the scheduling class SCHED_RR, because it was starved",
         ),
         (
+            "sleeve_polling_seconds",
+            data.io.polling_seconds,
+            "Time that sleeve has spent polling for the next packet of a conversation",
+        ),
+        (
             "sleeve_ecn_marked_frames",
             data.io.marked,
             "Frames that got an ECN mark because their flow had a standing queue",

@@ -122,4 +122,6 @@ pub struct IoCounters {
     pub events_lost: u64,
     /// The time that the threads have spent in `SCHED_RR`, rounded up.
     pub realtime_seconds: u64,
+    /// The time that the workers have spent polling for the next packet, rounded up.
+    pub polling_seconds: u64,
 }

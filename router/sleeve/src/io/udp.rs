@@ -8,7 +8,7 @@
 //! On a gateway, QUIC shares these sockets, and its packets are demultiplexed here on receipt. A
 //! gateway sends frames to other sites from one more set on the same port, so that the backlog of
 //! its uplink can be read separately. Each of its workers has a second set for the datagrams of
-//! distant gateways, which it reads with moderation (`moderation.rs`).
+//! distant gateways, which it reads with moderation (`wait/moderation.rs`).
 
 mod spare;
 

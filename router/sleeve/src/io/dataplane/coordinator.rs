@@ -180,8 +180,10 @@ impl Coordinator {
             Notice::Command(command) => {
                 self.driver.shared.waiting.fetch_sub(1, Ordering::Relaxed);
                 let realtime_seconds = self.driver.shared.threads.realtime_seconds();
+                let polling_seconds = self.driver.shared.threads.polling_seconds();
                 self.driver.run_batch(0, |data, now| {
                     data.io_counters().realtime_seconds = realtime_seconds;
+                    data.io_counters().polling_seconds = polling_seconds;
                     data.handle_command(command, now);
                 });
             }

@@ -6,6 +6,7 @@ use crate::{
     io::udp::Sockets,
     packet::{Run, Transmit},
     queue::Budget,
+    wait::Pollers,
 };
 use nix::sys::eventfd::{EfdFlags, EventFd};
 use std::{
@@ -104,6 +105,7 @@ pub(super) struct Shared {
     /// One eventfd per worker, to wake it.
     pub(super) wakes: Vec<EventFd>,
     pub(super) threads: Threads,
+    pub(super) pollers: Arc<Pollers>,
     pub(super) stop: AtomicBool,
 }
 
@@ -126,6 +128,7 @@ impl Shared {
             waiting: AtomicUsize::new(0),
             wakes: (0..workers).map(eventfd).collect::<nix::Result<_>>()?,
             threads: Threads::new(workers),
+            pollers: Arc::new(Pollers::new(workers)),
             stop: AtomicBool::new(false),
         })
     }

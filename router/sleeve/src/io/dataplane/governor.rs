@@ -1,4 +1,5 @@
-//! The thread that sets the scheduling class of the others, as `priority.rs` decides.
+//! The thread that sets the scheduling class of the others, as `priority.rs` decides, and tells the
+//! workers whether they may poll.
 //!
 //! The workers and the coordinator share a mutex, so they change class together. The governor never
 //! takes that mutex, so it can demote a thread that spins while holding it.
@@ -22,6 +23,8 @@ use crate::priority::{CpuTimes, Priority};
 const TIME_SLICE: Duration = Duration::from_millis(1);
 /// The longest wait of a worker for the budget, after which it runs a batch in the normal class.
 const MAX_PAUSE: Duration = Duration::from_millis(50);
+/// How often the CPU quota is read while there is traffic. It can change at any time.
+const QUOTA_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The threads of the data plane as the kernel schedules them: the workers, then the coordinator.
 pub(super) struct Threads {
@@ -34,6 +37,7 @@ pub(super) struct Threads {
 struct Thread {
     id: Pid,
     schedstat: File,
+    polling_nanos: AtomicU64,
 }
 
 impl Thread {
@@ -44,7 +48,15 @@ impl Thread {
         let mut fields = str::from_utf8(&bytes[..length]).ok()?.split(' ');
         let ran = Duration::from_nanos(fields.next()?.parse().ok()?);
         let waited = Duration::from_nanos(fields.next()?.parse().ok()?);
-        Some(CpuTimes { ran, waited })
+        Some(CpuTimes {
+            ran,
+            waited,
+            polled: self.polled(),
+        })
+    }
+
+    fn polled(&self) -> Duration {
+        Duration::from_nanos(self.polling_nanos.load(Ordering::Relaxed))
     }
 }
 
@@ -61,9 +73,27 @@ impl Threads {
     /// Adds the calling thread. Does nothing on a kernel without `CONFIG_SCHED_INFO`.
     pub(super) fn register(&self, slot: usize) {
         if let Ok(schedstat) = File::open("/proc/thread-self/schedstat") {
-            let id = gettid();
-            self.slots[slot].get_or_init(|| Thread { id, schedstat });
+            self.slots[slot].get_or_init(|| Thread {
+                id: gettid(),
+                schedstat,
+                polling_nanos: AtomicU64::new(0),
+            });
         }
+    }
+
+    /// Adds to the time that a worker has spent polling.
+    pub(super) fn count_polling(&self, slot: usize, time: Duration) {
+        if let Some(thread) = self.slots[slot].get() {
+            let nanos = u64::try_from(time.as_nanos()).unwrap_or(0);
+            thread.polling_nanos.fetch_add(nanos, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns the time that all workers have spent polling, rounded up.
+    pub(super) fn polling_seconds(&self) -> u64 {
+        let threads = self.slots.iter().filter_map(OnceLock::get);
+        let total: Duration = threads.map(Thread::polled).sum();
+        total.as_secs() + u64::from(total.subsec_nanos() > 0)
     }
 
     /// Returns the times of each thread since `totals`, which it updates. They begin empty.
@@ -124,6 +154,9 @@ pub(super) struct Governor {
     is_realtime: bool,
     /// The number of CPUs that the router could use when the last lease began.
     cpus: NonZero<u32>,
+    /// Whether the router has a CPU quota, and when to read that again.
+    has_quota: bool,
+    read_quota_at: Instant,
 }
 
 impl Governor {
@@ -133,6 +166,8 @@ impl Governor {
             priority: Priority::new(now()),
             is_realtime: false,
             cpus: usable_cpus(),
+            has_quota: own_quota().is_some(),
+            read_quota_at: now(),
         }
     }
 
@@ -144,6 +179,7 @@ impl Governor {
         }
         let mut totals = Vec::new();
         loop {
+            self.allow_polling(now());
             self.sleep();
             if self.shared.stop.load(Ordering::Acquire) {
                 return;
@@ -159,13 +195,23 @@ impl Governor {
         }
     }
 
+    fn allow_polling(&mut self, now: Instant) {
+        if self.priority.is_busy() && now >= self.read_quota_at {
+            self.has_quota = own_quota().is_some();
+            self.read_quota_at = now + QUOTA_INTERVAL;
+        }
+        let is_allowed = !self.has_quota && !self.priority.has_lease();
+        self.shared.pollers.set_allowed(is_allowed);
+    }
+
     /// This thread enters the class first and leaves it last, so the others never keep it waiting.
     fn apply(&mut self) -> io::Result<()> {
         let begins_lease = self.priority.has_lease() && !self.is_realtime;
         // A CPU limit can change while one lease follows another.
         if begins_lease || self.priority.is_probing() {
-            let cgroups = read_to_string("/proc/thread-self/cgroup").unwrap_or_default();
-            if has_small_quota(&cgroups, |path| read_to_string(path).ok()) {
+            // The kernel exempts real-time threads from quotas, and the budget honours only whole
+            // CPUs.
+            if own_quota() == Some(0) {
                 return Err(io::Error::other("it would escape its CPU limit"));
             }
             self.cpus = usable_cpus();
@@ -215,23 +261,29 @@ fn usable_cpus() -> NonZero<u32> {
         .unwrap_or(NonZero::<u32>::MIN)
 }
 
-/// Whether a cgroup in the listing `cgroups`, or a parent, has a quota of less than one CPU. The
-/// kernel exempts real-time threads from quotas, and the budget honours only whole CPUs.
-fn has_small_quota(cgroups: &str, read: impl Fn(PathBuf) -> Option<String>) -> bool {
-    let is_small = |group: &Path| {
+/// Returns the CPU quota of the calling thread in whole CPUs, if it has one.
+fn own_quota() -> Option<u64> {
+    let cgroups = read_to_string("/proc/thread-self/cgroup").ok()?;
+    quota(&cgroups, |path| read_to_string(path).ok())
+}
+
+/// Returns the smallest quota of the cgroups in the listing `cgroups` and of their parents.
+fn quota(cgroups: &str, read: impl Fn(PathBuf) -> Option<String>) -> Option<u64> {
+    let whole_cpus = |group: &Path| {
         // The quota and the period. Without a limit, the quota is `max`, or -1 in cgroup v1.
         let text = read(group.join("cpu.max")).or_else(|| {
             Some(read(group.join("cpu.cfs_quota_us"))? + &read(group.join("cpu.cfs_period_us"))?)
         })?;
         let mut numbers = text.split_whitespace().map(str::parse::<u64>);
-        Some(numbers.next()?.ok()? < numbers.next()?.ok()?)
+        numbers.next()?.ok()?.checked_div(numbers.next()?.ok()?)
     };
-    cgroups.lines().any(|line| {
+    let quotas = cgroups.lines().filter_map(|line| {
         // A line is `ID:CONTROLLERS:PATH`, and a hierarchy is mounted under its controllers' names.
         let path: String = line.splitn(3, ':').skip(1).collect();
         let group = PathBuf::from(format!("/sys/fs/cgroup/{path}"));
-        group.ancestors().any(|group| is_small(group) == Some(true))
-    })
+        group.ancestors().filter_map(whole_cpus).min()
+    });
+    quotas.min()
 }
 
 #[cfg(test)]
@@ -239,7 +291,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_quota_below_one_cpu_is_found_in_both_versions_and_in_parents() {
+    fn a_quota_is_found_in_both_versions_and_in_parents() {
         let read = |path: PathBuf| {
             let text = match path.strip_prefix("/sys/fs/cgroup").ok()?.to_str()? {
                 "small/cpu.max" => "20000 100000\n",
@@ -252,9 +304,9 @@ mod tests {
             };
             Some(text.to_owned())
         };
-        assert!(has_small_quota("0::/small/weft", read));
-        assert!(has_small_quota("2:pids:/\n1:cpu,cpuacct:/pod", read));
-        assert!(!has_small_quota("0::/large/weft", read));
-        assert!(!has_small_quota("1:cpu:/\n0::/", read));
+        assert_eq!(quota("0::/small/weft", read), Some(0));
+        assert_eq!(quota("2:pids:/\n1:cpu,cpuacct:/pod", read), Some(0));
+        assert_eq!(quota("0::/large/weft", read), Some(2));
+        assert_eq!(quota("1:cpu:/\n0::/", read), None);
     }
 }

@@ -13,13 +13,13 @@ use crate::{
         sys::RecvBuffers,
         udp::Socket,
     },
-    moderation::{Moderation, Read},
     overload::Overload,
     packet::Opened,
     pool::FramePool,
     queue::{BATCH_COST, Dequeued, FlowQueue, Origin, Packet, cost},
     session::{Frame, OwnedFrame},
     transit::TransitRun,
+    wait::{Input, NAP, Poll, Polled, Read, Wait, Waiter},
 };
 use nix::poll::{PollFd, PollFlags, ppoll};
 use nix::sys::{
@@ -62,8 +62,7 @@ pub(super) struct Worker {
     /// Receives newly opened captures from the coordinator.
     captures: Receiver<Box<dyn Capture>>,
     overload: Overload,
-    /// The state of each socket for distant gateways.
-    moderation: [Moderation; 2],
+    waiter: Waiter,
     rejoiner: Rejoiner,
     /// The last datagrams to relay, which are not queued yet.
     transit: Option<TransitRun>,
@@ -109,7 +108,7 @@ impl Worker {
             capture: None,
             captures,
             overload: Overload::default(),
-            moderation: Default::default(),
+            waiter: Waiter::new(Arc::clone(&shared.pollers), now()),
             rejoiner: Rejoiner::default(),
             transit: None,
             queue: FlowQueue::new(random_seed(), shared.budget.clone()),
@@ -151,7 +150,9 @@ impl Worker {
                         supervised.answer();
                     }
                     token @ ..DISTANT => {
-                        self.read_socket(&sockets[usize::from(token == 1)], only_one, now);
+                        let socket = &sockets[usize::from(token == 1)];
+                        let read = self.read_socket(socket, only_one, now);
+                        self.waiter.handle_read(Input::Socket, read, now);
                     }
                     token => self.read_distant(distant, usize::from(token > DISTANT), now),
                 }
@@ -165,22 +166,52 @@ impl Worker {
         }
     }
 
-    /// Sleeps until there is work. Returns the number of events.
-    fn wait(&self, events: &mut [EpollEvent]) -> usize {
-        let pauses = self.moderation.iter().filter_map(Moderation::paused_until);
+    /// Waits for work, as the traffic suggests. Returns the number of events, which may be zero.
+    fn wait(&mut self, events: &mut [EpollEvent]) -> usize {
+        if !self.queue.is_empty() {
+            return self.look(events);
+        }
+        let now = now();
         // Both system calls fail only when they are interrupted by a signal.
-        let timeout = if !self.queue.is_empty() {
-            EpollTimeout::ZERO
-        } else if let Some(end) = pauses.min() {
-            // The timeout of `epoll_wait` is in whole milliseconds.
-            let rest = end.saturating_duration_since(now());
-            let epoll = PollFd::new(self.epoll.0.as_fd(), PollFlags::POLLIN);
-            let _ = ppoll(&mut [epoll], Some(rest.into()), None);
-            EpollTimeout::ZERO
-        } else {
-            self.free_spares_at.map(|_| KEEP_SPARES).into()
-        };
-        self.epoll.wait(events, timeout).unwrap_or(0)
+        match self.waiter.next(now) {
+            Wait::Poll(poll) => self.poll(&poll, events, now),
+            Wait::Nap => {
+                std::thread::park_timeout(NAP);
+                self.look(events)
+            }
+            Wait::Until(end) => {
+                // The timeout of `epoll_wait` is in whole milliseconds.
+                let rest = end.saturating_duration_since(now);
+                let epoll = PollFd::new(self.epoll.0.as_fd(), PollFlags::POLLIN);
+                let _ = ppoll(&mut [epoll], Some(rest.into()), None);
+                self.look(events)
+            }
+            Wait::Sleep => {
+                let timeout = self.free_spares_at.map(|_| KEEP_SPARES);
+                self.epoll.wait(events, timeout).unwrap_or(0)
+            }
+        }
+    }
+
+    /// Returns the number of events that are ready now.
+    fn look(&self, events: &mut [EpollEvent]) -> usize {
+        self.epoll.wait(events, EpollTimeout::ZERO).unwrap_or(0)
+    }
+
+    /// Looks for events until there is one or the window closes, and yields between two looks.
+    fn poll(&mut self, poll: &Poll, events: &mut [EpollEvent], began: Instant) -> usize {
+        let mut count = self.look(events);
+        let mut took = Duration::ZERO;
+        while count == 0 && took < poll.window {
+            std::thread::yield_now();
+            count = self.look(events);
+            took = now() - began;
+        }
+        let has_input = count > 0;
+        self.waiter.handle_polled(Polled { took, has_input });
+        let threads = &self.driver.shared.threads;
+        threads.count_polling(self.thread.into(), took);
+        count
     }
 
     /// Queues frames from the bridge.
@@ -189,15 +220,19 @@ impl Worker {
             return;
         };
         let mut total = 0;
+        let mut frames = Read::default();
         let mut read = Ok(true);
         while total < READ_COST && matches!(read, Ok(true)) {
             read = capture.read(only_one, &mut self.pool, &mut |bytes, vnet| {
                 total += cost(bytes.len());
+                frames.packets += 1;
+                frames.bytes += bytes.len();
                 self.overload.observe(&bytes);
                 let origin = Origin::Captured(vnet);
                 self.queue.push(Packet { origin, bytes }, now);
             });
         }
+        self.waiter.handle_read(Input::Capture, frames, now);
 
         let has_backlog = matches!(read, Ok(true));
         // The kernel's statistics cost system calls, so they are read only with a backlog.
@@ -250,7 +285,7 @@ impl Worker {
             for (run, meta) in self.buffers.messages() {
                 total += cost(run.len());
                 read.bytes += run.len();
-                read.datagrams += meta
+                read.packets += meta
                     .segment
                     .map_or(1, |size| run.len().div_ceil(size.max(1)));
             }
@@ -270,10 +305,9 @@ impl Worker {
     /// Reads one of the sockets for distant gateways. While it is paused, epoll does not report it.
     fn read_distant(&mut self, sockets: &[Socket], index: usize, now: Instant) {
         let read = self.read_socket(&sockets[index], false, now);
-        let moderation = &mut self.moderation[index];
-        let was_paused = moderation.paused_until().is_some();
-        moderation.record(read, now);
-        let is_paused = moderation.paused_until().is_some();
+        let was_paused = self.waiter.paused_until(index).is_some();
+        self.waiter.handle_read(Input::Distant(index), read, now);
+        let is_paused = self.waiter.paused_until(index).is_some();
         if is_paused != was_paused {
             let mut flags = EpollFlags::empty();
             flags.set(EpollFlags::EPOLLIN, !is_paused);
@@ -286,7 +320,7 @@ impl Worker {
     /// Reads the sockets for distant gateways whose pause is over.
     fn end_pauses(&mut self, sockets: &[Socket], now: Instant) {
         for index in 0..sockets.len() {
-            let end = self.moderation[index].paused_until();
+            let end = self.waiter.paused_until(index);
             if end.is_some_and(|end| end <= now) {
                 self.read_distant(sockets, index, now);
             }
@@ -297,7 +331,8 @@ impl Worker {
     fn read_spare_ports(&mut self, now: Instant) {
         let shared = Arc::clone(&self.driver.shared);
         for spare in shared.sockets.readable_spares() {
-            self.read_socket(&spare, false, now);
+            let read = self.read_socket(&spare, false, now);
+            self.waiter.handle_read(Input::Socket, read, now);
         }
     }
 
@@ -555,7 +590,7 @@ mod tests {
         let shared = Arc::new(Shared::new(data, sockets, channel().0, 1).unwrap());
         let distant = shared.sockets.distant_of(0);
         let mut worker = Worker::new(0, &shared, channel().1).unwrap();
-        let wait = |worker: &Worker| {
+        let wait = |worker: &mut Worker| {
             let mut events = [EpollEvent::empty(); 7];
             let count = worker.wait(&mut events);
             Vec::from_iter(events[..count].iter().map(EpollEvent::data))
@@ -564,19 +599,19 @@ mod tests {
 
         // Only its end wakes the worker from a pause. If nothing has arrived, epoll takes over.
         send_bulk(&far);
-        assert_eq!(wait(&worker), [DISTANT]);
+        assert_eq!(wait(&mut worker), [DISTANT]);
         worker.read_distant(distant, 0, now());
-        assert!(wait(&worker).is_empty());
+        assert!(wait(&mut worker).is_empty());
         worker.end_pauses(distant, now());
         send_bulk(&far);
-        assert_eq!(wait(&worker), [DISTANT]);
+        assert_eq!(wait(&mut worker), [DISTANT]);
 
         // In real time, this pause lasts a minute.
         let later = now() + Duration::from_secs(60);
         worker.read_distant(distant, 0, later);
         send_bulk(&far);
         send_bulk(&near);
-        assert_eq!(wait(&worker), [0]);
+        assert_eq!(wait(&mut worker), [0]);
         assert!(now() < later);
         worker.end_pauses(distant, later);
         assert_eq!(datagrams(), 4);
