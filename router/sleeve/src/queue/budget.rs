@@ -10,8 +10,8 @@ use std::sync::{
     atomic::{AtomicUsize, Ordering},
 };
 
-/// The memory of all workers' queues, in bytes. A flooded worker needs about 4 MiB more for what it
-/// is reading and sending, and a router with eight must fit into the DaemonSet's request of 96 MiB.
+/// The memory of all workers' queues, in bytes. A flooded worker needs several MiB more for what
+/// it is reading and sending.
 const TOTAL: usize = 40 << 20;
 
 /// The bytes that the queues of all workers hold.
