@@ -10,10 +10,10 @@ pub(crate) mod tcp;
 
 use crate::{
     chunk::{NEEDS_CHECKSUM, VnetHeader},
+    frame::{OwnedFrame, add, fold, get, put},
     ip::{IpHeader, UDP},
     offload::Offload,
-    segment::{self, add, fold, get, put},
-    session::OwnedFrame,
+    segment,
 };
 
 /// The maximum number of packets per GSO frame (the kernel's `UDP_MAX_SEGMENTS`).

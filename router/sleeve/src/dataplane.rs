@@ -42,9 +42,11 @@ pub use groups::is_always_flooded;
 
 use crate::{
     RejectReason,
+    batch::Batch,
     chunk::{Chunk, Chunks, MAX_FRAME, VnetHeader},
     drop_reason::DropReason,
     flow::FlowHasher,
+    frame::{Frame, OwnedFrame},
     handshake::Mac1Check,
     keys::{Cipher, KeyLimits, SessionKeys},
     offload::Offload,
@@ -53,7 +55,7 @@ use crate::{
     queue::{Origin, Packet},
     relay::{CONTROL_FLOW, RelayHeader},
     route::{PeerAddresses, Route, udp_overhead},
-    session::{Batch, Frame, OwnedFrame, Session, SessionConfig},
+    session::{Session, SessionConfig},
 };
 use egress::Links;
 use groups::Groups;

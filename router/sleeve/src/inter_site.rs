@@ -11,11 +11,12 @@
 use super::{
     chunk::NEEDS_CHECKSUM,
     drop_reason::DropReason,
+    frame::{Unfinishable, fold, get, put},
     ip::{IpHeader, TCP},
     offload::Offload,
-    segment::{Unfinishable, fold, get, put, split},
+    segment::split,
 };
-use crate::session::Frame;
+use crate::frame::Frame;
 
 /// The properties of the path in use to a peer in another site.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,6 +1,6 @@
 //! The IPv4 or IPv6 header of an Ethernet frame.
 
-use crate::segment::{fold, get, network_offset, put};
+use crate::frame::{fold, get, network_offset, put};
 
 /// IP protocol numbers.
 pub(crate) const TCP: u8 = 6;
@@ -115,9 +115,9 @@ pub(crate) fn mark_congestion(frame: &mut [u8]) -> Option<()> {
 pub(crate) mod tests {
     use super::*;
     use crate::{
+        frame::{OwnedFrame, add},
         offload::Offload,
-        segment::{add, finish, tests::packet},
-        session::OwnedFrame,
+        segment::{finish, tests::packet},
     };
     use proptest::prelude::*;
 

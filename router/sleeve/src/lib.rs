@@ -58,6 +58,7 @@
 //! ```
 
 mod ack;
+pub mod batch;
 pub mod chunk;
 mod coalesce;
 pub mod congestion;
@@ -65,6 +66,7 @@ mod counters;
 pub mod dataplane;
 pub mod drop_reason;
 mod flow;
+pub mod frame;
 pub mod handshake;
 mod heartbeat_history;
 mod inter_site;
@@ -86,7 +88,7 @@ mod reject_reason;
 pub mod relay;
 pub mod route;
 mod segment;
-pub mod session;
+mod session;
 #[cfg(any(test, feature = "sim"))]
 pub mod sim;
 pub mod suite;

@@ -9,8 +9,9 @@ mod tests;
 
 use crate::{
     chunk::{NEEDS_CHECKSUM, VnetHeader},
+    frame::{ether_type, get},
     ip::{IpHeader, TCP, UDP},
-    segment::{ECN, NONE, TCP4, TCP6, ether_type, get},
+    segment::{ECN, NONE, TCP4, TCP6},
 };
 
 const GRE: u8 = 47;

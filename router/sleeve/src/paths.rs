@@ -20,7 +20,7 @@ use super::{
     route::{PeerAddresses, Route, udp_overhead},
 };
 use crate::dataplane::Event;
-use crate::session::{Batch, SessionConfig};
+use crate::{batch::Batch, session::SessionConfig};
 use lanes::Lanes;
 use measured::Stage;
 use std::{

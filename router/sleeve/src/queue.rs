@@ -30,8 +30,8 @@ pub(crate) use budget::Budget;
 pub(crate) use shaper::Shaper;
 
 use crate::{
-    chunk::VnetHeader, drop_reason::DropReason, flow::FlowHasher, ip, relay::RelayHeader,
-    session::OwnedFrame,
+    chunk::VnetHeader, drop_reason::DropReason, flow::FlowHasher, frame::OwnedFrame, ip,
+    relay::RelayHeader,
 };
 use budget::Share;
 use codel::Codel;

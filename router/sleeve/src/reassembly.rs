@@ -12,7 +12,7 @@ use super::{
     chunk::{Fragment, FrameHeader, VnetHeader},
     segment::salvage,
 };
-use crate::session::Batch;
+use crate::batch::Batch;
 use std::time::{Duration, Instant};
 
 /// How long a frame may wait for its missing fragments.

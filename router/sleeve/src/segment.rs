@@ -8,7 +8,11 @@
 
 use std::ops::Range;
 
-use super::{chunk::NEEDS_CHECKSUM, offload::Offload, session::Frame};
+use super::{
+    chunk::NEEDS_CHECKSUM,
+    frame::{Frame, Unfinishable, add, fold, get, network_offset, put},
+    offload::Offload,
+};
 
 /// The GSO types of the virtio-net header (`VIRTIO_NET_HDR_GSO_*`), and their ECN flag.
 pub(super) const NONE: u8 = 0;
@@ -24,11 +28,6 @@ const SEGMENTS: usize = 1366;
 /// The TCP flags FIN and PSH, and CWR.
 pub(super) const FIN_PUSH: u8 = 0x09;
 const CONGESTION_REDUCED: u8 = 0x80;
-
-/// The error for a frame that cannot be segmented or checksummed, because it does not match its
-/// virtio-net header.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Unfinishable;
 
 /// Segments and checksums a frame, and passes each complete frame to `take`. `scratch` is a work
 /// buffer.
@@ -280,71 +279,8 @@ impl<'a> Segments<'a> {
     }
 }
 
-/// Returns the EtherType and the offset of the payload, skipping up to two VLAN tags.
-pub(super) fn ether_type(frame: &[u8]) -> Option<(u16, usize)> {
-    let mut at = 12;
-    for _ in 0..3 {
-        match get(frame, at).ok()? {
-            // 802.1Q or 802.1ad.
-            0x8100 | 0x88a8 => at += 4,
-            other => return Some((other, at + 2)),
-        }
-    }
-    None
-}
-
-/// Returns the offset of the IPv4 or IPv6 header.
-pub(super) fn network_offset(frame: &[u8]) -> Option<usize> {
-    match ether_type(frame)? {
-        (0x0800 | 0x86dd, at) => Some(at),
-        _ => None,
-    }
-}
-
-/// Reads the big-endian 16-bit field at an offset.
-pub(super) fn get(bytes: &[u8], at: usize) -> Result<u16, Unfinishable> {
-    let number = bytes
-        .get(at..)
-        .and_then(|rest| rest.first_chunk())
-        .ok_or(Unfinishable)?;
-    Ok(u16::from_be_bytes(*number))
-}
-
-/// Writes the big-endian 16-bit field at an offset.
-pub(super) fn put(bytes: &mut [u8], at: usize, number: u16) -> Result<(), Unfinishable> {
-    let field = bytes
-        .get_mut(at..)
-        .and_then(|rest| rest.first_chunk_mut())
-        .ok_or(Unfinishable)?;
-    *field = number.to_be_bytes();
-    Ok(())
-}
-
 fn to_u16(number: usize) -> Result<u16, Unfinishable> {
     u16::try_from(number).map_err(|_| Unfinishable)
-}
-
-/// Adds big-endian 16-bit words to an Internet checksum (RFC 1071).
-pub(super) fn add(sum: u64, bytes: &[u8]) -> u64 {
-    // The sum does not depend on word size or byte order (section 2), and this loop is vectorised.
-    let (wide, tail) = bytes.as_chunks::<4>();
-    let native = wide.iter().map(|word| u64::from(u32::from_ne_bytes(*word)));
-    let sum = sum + u64::from(u16::from_be(fold(native.sum())));
-    let (words, rest) = tail.as_chunks::<2>();
-    let odd = rest.first().map_or(0, |byte| u64::from(*byte) << 8);
-    words.iter().fold(sum + odd, |sum, word| {
-        sum + u64::from(u16::from_be_bytes(*word))
-    })
-}
-
-/// Folds the carries of a sum from [`add`] into 16 bits.
-pub(super) fn fold(mut sum: u64) -> u16 {
-    loop {
-        match u16::try_from(sum) {
-            Ok(folded) => return folded,
-            Err(_) => sum = (sum & 0xffff) + (sum >> 16),
-        }
-    }
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use weft_fastpath::MacAddr;
 use weft_gossip::{Entropy, Identity, Incarnation, PeerName, Psk};
+use weft_sleeve::batch::Batch;
 use weft_sleeve::chunk::{Chunk, Chunks, Control, Fragment, FrameHeader, Heartbeat, MtuProbe};
 use weft_sleeve::dataplane::{Command, Dataplane, Outputs, Setup};
 use weft_sleeve::handshake::{HandshakeConfig, Handshakes};
@@ -12,7 +13,6 @@ use weft_sleeve::keys::{KeyLimits, Keys, SessionKeys, TAG};
 use weft_sleeve::packet::{Destination, Header};
 use weft_sleeve::path::Path;
 use weft_sleeve::reassembly::Reassembler;
-use weft_sleeve::session::Batch;
 use weft_sleeve::suite::{Suite, Suites};
 
 use super::decoders::parts;

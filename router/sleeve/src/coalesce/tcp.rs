@@ -13,11 +13,11 @@ use super::{
 };
 use crate::{
     chunk::{NEEDS_CHECKSUM, VnetHeader},
+    frame::{Frame, OwnedFrame, add, fold, get},
     ip::{IpHeader, TCP},
     offload::Offload,
     pool::{FramePool, LARGEST},
-    segment::{FIN_PUSH, TCP4, TCP6, add, fold, get},
-    session::{Frame, OwnedFrame},
+    segment::{FIN_PUSH, TCP4, TCP6},
 };
 
 /// The maximum number of open runs. One more closes the oldest.

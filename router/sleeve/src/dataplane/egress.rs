@@ -12,6 +12,7 @@ use crate::{
     chunk::Control,
     congestion::{Detector, Sample},
     drop_reason::DropReason,
+    frame::Frame,
     inter_site::{InterSitePath, prepare},
     packet::{ETHERNET_OVERHEAD, Egress, Transmit},
     path::Traffic,
@@ -19,7 +20,6 @@ use crate::{
     rate::Rate,
     relay::{CONTROL_FLOW, FLOW_AT, RelayHeader},
     route::{Route, udp_overhead},
-    session::Frame,
 };
 use std::{net::SocketAddr, time::Instant};
 use weft_gossip::PeerName;

@@ -15,9 +15,9 @@ use super::{
 };
 use crate::{
     chunk::VnetHeader,
+    frame::OwnedFrame,
     overload::{Backlog, Flood},
     pool::FramePool,
-    session::OwnedFrame,
 };
 use std::{collections::BTreeSet, fmt, io, os::fd::BorrowedFd};
 

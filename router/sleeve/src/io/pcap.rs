@@ -10,7 +10,7 @@ use super::{
     capture::{Capture, Take, filter, ignore_own},
     sys::Instruction,
 };
-use crate::{chunk::VnetHeader, overload::Backlog, pool::FramePool, segment, session::OwnedFrame};
+use crate::{chunk::VnetHeader, frame::OwnedFrame, overload::Backlog, pool::FramePool, segment};
 use pcap::{Active, BpfProgram, Direction, Linktype};
 use std::{
     io,

@@ -3,8 +3,8 @@
 
 use crate::{
     chunk::{VNET_HEADER, VnetHeader},
+    frame::OwnedFrame,
     pool::LARGEST,
-    session::OwnedFrame,
 };
 use std::{
     io::{self, IoSlice},

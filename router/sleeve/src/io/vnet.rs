@@ -12,10 +12,10 @@ use super::{
 use crate::{
     chunk::{NEEDS_CHECKSUM, VnetHeader},
     coalesce::coalesce,
+    frame::OwnedFrame,
     offload::Offload,
     overload::Backlog,
     pool::FramePool,
-    session::OwnedFrame,
 };
 use nix::errno::Errno;
 use nix::sys::{

@@ -30,6 +30,7 @@
 
 use super::loss::LossMeter;
 use crate::{
+    batch::Batch,
     chunk::{Control, Heartbeat, MtuProbe},
     counters::PathCounters,
     heartbeat_history::{HeartbeatHistory, SAMPLE, Summary},
@@ -37,7 +38,6 @@ use crate::{
     path::{Path, PathState},
     pmtu::PathMtu,
     route::{Route, udp_overhead},
-    session::Batch,
 };
 use std::time::{Duration, Instant};
 

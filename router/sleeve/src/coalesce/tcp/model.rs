@@ -5,9 +5,9 @@
 
 use super::Rejoiner;
 use crate::{
+    frame::{Frame, OwnedFrame},
     offload::Offload,
     pool::FramePool,
-    session::{Frame, OwnedFrame},
 };
 use std::collections::BTreeMap;
 

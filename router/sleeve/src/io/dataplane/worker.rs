@@ -8,6 +8,7 @@ use super::{Driver, Shared, coordinator::Notice, now, random_seed};
 use crate::{
     coalesce::tcp::Rejoiner,
     drop_reason::DropReason,
+    frame::{Frame, OwnedFrame},
     io::{
         capture::{Capture, filter, filter_without},
         sys::RecvBuffers,
@@ -17,7 +18,6 @@ use crate::{
     packet::Opened,
     pool::FramePool,
     queue::{BATCH_COST, Dequeued, FlowQueue, Origin, Packet, cost},
-    session::{Frame, OwnedFrame},
     transit::TransitRun,
     wait::{Input, NAP, Poll, Polled, Read, Wait, Waiter},
 };
