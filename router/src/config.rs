@@ -27,7 +27,7 @@ use weft_sleeve::rate::Rate;
 
 pub use init::Init;
 pub use ipv6::{Ipv6Addresses, Ipv6Prefix};
-pub use limits::{Capture, Cipher, LogFormat, MetricsAddress, Mtu, Vni};
+pub use limits::{Capture, Cipher, MetricsAddress, Mtu, Vni};
 pub use names::{InterfaceName, Nickname};
 pub use ports::Ports;
 pub use range::Range;
@@ -124,10 +124,6 @@ pub struct Config {
     pub socket: PathBuf,
     /// The listen address of `/metrics`; `None` disables it.
     pub metrics: Option<SocketAddr>,
-    /// The log filter, in the syntax of `tracing`'s `Targets`.
-    pub log: String,
-    /// The format of log lines.
-    pub log_format: LogFormat,
     /// The peers given on the command line.
     pub peers: Vec<Target>,
 }

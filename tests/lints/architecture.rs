@@ -200,13 +200,14 @@ fn crates_depend_only_on_the_allowed_crates() -> Result<()> {
         ("weft-policy", &[]),
         ("weft-mac", &[]),
         ("weft-problem", &[]),
+        ("weft-program", &[]),
         ("weft-schema", &[]),
         (
             "weft-fastpath",
             &["weft-mac", "weft-nftables", "weft-policy", "weft-problem"],
         ),
         ("weft-api", &["weft-policy", "weft-problem"]),
-        ("weft-connectivity", &["weft-api"]),
+        ("weft-connectivity", &["weft-api", "weft-program"]),
         ("weft-ipam", &["weft-gossip", "weft-schema"]),
         ("weft-sleeve", &["weft-gossip", "weft-mac"]),
         ("weft-dns", &["weft-api", "weft-gossip", "weft-policy"]),
@@ -228,9 +229,11 @@ fn crates_depend_only_on_the_allowed_crates() -> Result<()> {
             "weft-cli",
             &[
                 "weft-api",
+                "weft-docker",
                 "weft-fastpath",
                 "weft-gossip",
                 "weft-policy",
+                "weft-program",
                 "weft-router",
                 "weft-schema",
                 "weft-sleeve",
@@ -238,8 +241,11 @@ fn crates_depend_only_on_the_allowed_crates() -> Result<()> {
             ],
         ),
         ("weft-cni", &["weft-api"]),
-        ("weft-docker", &["weft-api", "weft-nftables"]),
-        ("weft-kube", &["weft-api", "weft-policy"]),
+        (
+            "weft-docker",
+            &["weft-api", "weft-nftables", "weft-program"],
+        ),
+        ("weft-kube", &["weft-api", "weft-policy", "weft-program"]),
         (
             "weft-tests",
             &[

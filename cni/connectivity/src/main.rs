@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use clap::{Parser, Subcommand, ValueEnum};
 use weft_connectivity::Options;
+use weft_program::{flags, value};
 
 /// Test pod connectivity in a Kubernetes cluster
 #[derive(Debug, Parser)]
@@ -36,7 +37,7 @@ struct Args {
     #[arg(long, value_name = "ADDR", default_value = "1.1.1.1:443", value_parser = parse_outside)]
     outside: Outside,
     /// Maximum time to wait for the test pods to start
-    #[arg(long, value_name = "TIME", default_value = "60s", value_parser = parse_timeout)]
+    #[arg(long, value_name = "TIME", default_value = "60s", value_parser = value::duration)]
     timeout: Duration,
     /// Do not delete the test pods afterwards
     #[arg(long)]
@@ -87,19 +88,8 @@ fn parse_outside(text: &str) -> Result<Outside, &'static str> {
         .map_err(|_| "expected ADDRESS:PORT or 'none'")
 }
 
-fn parse_timeout(text: &str) -> Result<Duration, &'static str> {
-    let digits = text.trim_end_matches(char::is_alphabetic);
-    let time = match (digits.parse::<u32>(), &text[digits.len()..]) {
-        (Ok(number), "ms") => Duration::from_millis(1) * number,
-        (Ok(number), "" | "s") => Duration::from_secs(1) * number,
-        (Ok(number), "m") => Duration::from_secs(60) * number,
-        _ => return Err("expected a duration such as 500ms, 10s or 2m"),
-    };
-    Ok(time)
-}
-
 fn main() -> ExitCode {
-    run(Args::parse()).unwrap_or_else(|error| {
+    run(flags::parse()).unwrap_or_else(|error| {
         print_stderr(&format!("weft: {error:#}"));
         ExitCode::FAILURE
     })

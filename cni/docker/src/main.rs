@@ -30,7 +30,7 @@ use clap::Parser;
 use nix::sys::stat::{Mode, umask};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
-use tracing_subscriber::{filter::Targets, fmt, prelude::*};
+use weft_program::{flags, log};
 
 use io::docker::Docker;
 use io::host::Host;
@@ -50,34 +50,15 @@ struct Args {
     /// Docker's API socket, used to look up container names
     #[arg(long, default_value = "/run/docker.sock")]
     docker: PathBuf,
-    /// Log level: error, warn, info, debug or trace
-    #[arg(long, env = "WEFT_LOG", default_value = "info")]
-    log: String,
+    #[command(flatten)]
+    logging: log::LogFlags,
 }
 
 fn main() -> ExitCode {
-    let args = Args::parse();
-    let filter = args
-        .log
-        .parse()
-        .unwrap_or_else(|_| Targets::new().with_default(tracing::Level::INFO));
-    let lines = fmt::layer()
-        .with_writer(|| weft_api::journal::Stderr)
-        .with_ansi(false);
-    tracing_subscriber::registry()
-        .with(filter)
-        .with(lines)
-        .init();
-
+    let args: Args = flags::parse();
     // Only root may use the socket.
     umask(Mode::from_bits_truncate(0o077));
-    match run(args) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            tracing::error!("{error:#}");
-            ExitCode::FAILURE
-        }
-    }
+    log::run(&args.logging.clone(), || run(args))
 }
 
 fn run(args: Args) -> Result<()> {

@@ -27,7 +27,7 @@ impl<'a> Entry<'a> {
             .map_err(|_| format!("'{address:.60}' is not an IP address"))?;
 
         let mut labels = Vec::new();
-        for label in selector.split_terminator(',') {
+        for label in weft_program::value::items(selector) {
             let Some((key, value)) = label.split_once('=') else {
                 return Err(format!("'{label:.60}' is not LABEL=VALUE"));
             };

@@ -29,7 +29,6 @@ use tokio::net::UnixStream;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
-use tracing_subscriber::{filter::Targets, fmt, prelude::*};
 use weft_api::{Request, Status};
 use weft_kube::cluster::{Affiliation, Rules, Step};
 use weft_kube::controller::{Action, Controller};
@@ -37,6 +36,7 @@ use weft_kube::node::{Nodes, Settings};
 use weft_kube::other_network::LocalPods;
 use weft_kube::scope::reservation_keeper;
 use weft_kube::services::{Assigner, Pool};
+use weft_program::{flags, log, value};
 
 use io::api_server::ApiServer;
 use io::cluster::{self, ClusterController};
@@ -87,6 +87,7 @@ struct Args {
     site: String,
     /// Additional peers to dial outside this cluster
     #[arg(long, env = "WEFT_PEERS", value_delimiter = ',')]
+    #[arg(value_parser = value::item::<String>)]
     peers: Vec<String>,
     /// The pod range (CIDR) [default: a free range, chosen when the cluster is new]
     #[arg(long, env = "WEFT_RANGE")]
@@ -102,14 +103,13 @@ struct Args {
     service_pool: Pool,
     /// Handle only services of the class weft.dev/lan; leave those without a class to another load
     /// balancer
-    #[arg(long, env = "WEFT_SERVICE_CLASS_ONLY")]
+    #[arg(long, env = "WEFT_SERVICE_CLASS_ONLY", value_parser = value::switch)]
     service_class_only: bool,
     /// The name of the router's bridge
     #[arg(long, env = "WEFT_BRIDGE", default_value = "weft")]
     bridge: String,
-    /// Log level: error, warn, info, debug or trace
-    #[arg(long, env = "WEFT_LOG", default_value = "info")]
-    log: String,
+    #[command(flatten)]
+    logging: log::LogFlags,
     #[command(subcommand)]
     command: Command,
 }
@@ -142,31 +142,11 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let args = Args::parse();
+    let args: Args = flags::parse();
     if matches!(args.command, Command::Ready) {
         return ready(args.pod_dir.map(PodDirectory));
     }
-    init_logging(&args.log);
-    match run(args) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            tracing::error!("{error:#}");
-            ExitCode::FAILURE
-        }
-    }
-}
-
-/// Logs to stderr at `level`, or at `info` if that cannot be parsed.
-fn init_logging(level: &str) {
-    // Silence the kube client, which would log every failed attempt during an API server outage.
-    let parse =
-        |level: &str| format!("{level},kube_client=off,kube_runtime=off").parse::<Targets>();
-    let filter = parse(level).or_else(|_| parse("info")).unwrap_or_default();
-    let lines = fmt::layer().with_writer(std::io::stderr).with_ansi(false);
-    tracing_subscriber::registry()
-        .with(filter)
-        .with(lines)
-        .init();
+    log::run(&args.logging.clone(), || run(args))
 }
 
 /// Runs the readiness probe. Its output has no timestamp, so that Kubernetes counts equal events as
@@ -216,11 +196,7 @@ async fn run_controllers(args: Args) -> Result<()> {
     let settings = Settings {
         port: args.port,
         site: args.site,
-        others: args
-            .peers
-            .into_iter()
-            .filter(|peer| !peer.is_empty())
-            .collect(),
+        others: args.peers,
     };
     let api = ApiServer::new(CONNECT_TIMEOUT).await?;
 

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde_json::json;
 use weft_api::{Code, Problem};
+use weft_program::value::switch;
 
 /// The annotation with the name of the peer that runs on a node.
 pub const PEER_ANNOTATION: &str = "weft.dev/peer";
@@ -63,7 +64,7 @@ impl Node {
             site: label(SITE_LABEL)
                 .filter(|site| !site.is_empty())
                 .map(str::to_owned),
-            gateway: label(GATEWAY_LABEL).is_some_and(|value| value != "false"),
+            gateway: label(GATEWAY_LABEL).is_some_and(|value| switch(value) != Ok(false)),
             ..Self::default()
         }
     }
@@ -230,6 +231,8 @@ mod tests {
             (Some("paris"), true)
         );
         assert!(!labels(&[(GATEWAY_LABEL, "false")]).gateway);
+        assert!(!labels(&[(GATEWAY_LABEL, "False")]).gateway);
+        assert!(!labels(&[(GATEWAY_LABEL, "no")]).gateway);
     }
 
     #[test]

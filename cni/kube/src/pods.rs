@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use serde::Deserialize;
 use weft_api::FixedAddress;
 use weft_policy::{NamedPort, PackedLabels, Pod, Protocol, labels};
+use weft_program::value::switch;
 
 /// The annotation with which a pod requests a fixed address.
 pub const FIXED_ANNOTATION: &str = "weft.dev/fixed-address";
@@ -143,11 +144,11 @@ pub fn fixed_address(
     annotation: Option<&str>,
     is_of_stateful_set: bool,
 ) -> Option<FixedAddress> {
-    let name = match annotation {
-        Some("false") => return None,
+    let name = match annotation.map(|text| (text.trim(), switch(text))) {
+        Some((_, Ok(false))) => return None,
         None if !is_of_stateful_set => return None,
-        None | Some("true" | "") => pod,
-        Some(name) => name,
+        None | Some(("", _) | (_, Ok(true))) => pod,
+        Some((name, Err(_))) => name,
     };
     Some(FixedAddress {
         // An annotation may be much longer than the 253 characters of a Kubernetes name.
@@ -220,6 +221,9 @@ mod tests {
             fixed(Some("cache"), false),
             Some(("default/cache".into(), true))
         );
+        for (typed, clean) in [("False", "false"), ("True", "true"), ("cache\n", "cache")] {
+            assert_eq!(fixed(Some(typed), true), fixed(Some(clean), true));
+        }
     }
 
     #[test]

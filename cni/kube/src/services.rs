@@ -9,6 +9,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::str::FromStr;
 
 use ipnet::{IpAddrRange, IpNet, Ipv4AddrRange, Ipv6AddrRange};
+use weft_program::value;
 
 /// The `loadBalancerClass` of Weft.
 const CLASS: &str = "weft.dev/lan";
@@ -42,7 +43,7 @@ impl FromStr for Pool {
     /// same syntax.
     fn from_str(text: &str) -> Result<Self, PoolError> {
         let mut pool = Vec::new();
-        for part in list_items(text) {
+        for part in value::items(text) {
             let range = parse_range(part).ok_or_else(|| PoolError::Malformed(part.to_owned()))?;
             // One too many is enough for the check below, and an IPv6 prefix can be huge.
             pool.extend(range.take(POOL_LIMIT + 1));
@@ -61,13 +62,6 @@ impl Pool {
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
-}
-
-/// Splits a comma-separated list, ignoring spaces and empty items.
-fn list_items(text: &str) -> impl Iterator<Item = &str> {
-    text.split(',')
-        .map(str::trim)
-        .filter(|item| !item.is_empty())
 }
 
 /// Parses one item of a pool. A CIDR includes its network and broadcast addresses.
@@ -133,7 +127,7 @@ pub struct Service {
 impl Service {
     /// Returns the first requested address of a family, or why the request is malformed.
     fn request(&self, family: Family) -> Result<Option<IpAddr>, String> {
-        for text in list_items(&self.requested) {
+        for text in value::items(&self.requested) {
             let address = text
                 .parse()
                 .map_err(|_| format!("'{text:.60}' is not an IP address"))?;

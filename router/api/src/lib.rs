@@ -48,7 +48,6 @@ mod docker;
 mod entries;
 mod error;
 mod http;
-pub mod journal;
 mod lan;
 mod membership;
 mod names;

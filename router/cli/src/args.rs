@@ -418,6 +418,8 @@ pub(super) struct CniInstall {
     /// With --stay: bridge to keep in firewalld's trusted zone
     #[arg(long, value_name = "NAME", env = "WEFT_BRIDGE", default_value = "weft")]
     pub bridge: InterfaceName,
+    #[command(flatten, next_help_heading = "With --stay")]
+    pub logging: weft_program::log::LogFlags,
 }
 
 /// The directories that container runtimes read.

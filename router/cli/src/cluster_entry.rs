@@ -3,9 +3,6 @@
 //! Cluster entries are the items of cluster-wide state, such as policies and VIPs. They form a
 //! gossiped last-writer-wins map, so an accepted write can still lose to one on another host.
 
-use std::{fs, io, path::Path};
-
-use anyhow::Context as _;
 use weft_api::{Request, Response};
 use weft_gossip::{ClusterEntry, RecordEntry};
 
@@ -79,14 +76,4 @@ pub(super) fn lagging_hosts(context: &Context<'_>) -> Result<Vec<String>, CliErr
         return Err(CliError::Unexpected);
     };
     Ok(lines)
-}
-
-/// Reads a file; `-` is stdin.
-pub(super) fn read_text(file: &Path) -> Result<String, CliError> {
-    let text = if file == Path::new("-") {
-        io::read_to_string(io::stdin())
-    } else {
-        fs::read_to_string(file)
-    };
-    Ok(text.with_context(|| format!("cannot read {}", file.display()))?)
 }

@@ -27,6 +27,7 @@ use weft_api::{
     LOOPBACK_SIGNATURE, PendingOperation, Response, install_error_file, pending_directory,
     sibling_program,
 };
+use weft_program::log;
 
 use super::{
     Context,
@@ -56,7 +57,13 @@ const WHEN_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) fn run(context: &mut Context<'_>, command: CniCommand) -> Result<ExitCode, CliError> {
     let lines = match command {
-        CniCommand::Install(arguments) if arguments.stay => return stay(context, &arguments),
+        CniCommand::Install(arguments) if arguments.stay => {
+            let code = log::run(&arguments.logging, || stay(&context.socket, &arguments));
+            return Ok(match code {
+                process::ExitCode::SUCCESS => ExitCode::Done,
+                _ => ExitCode::Failed,
+            });
+        }
         CniCommand::Install(arguments) => install(&arguments, &context.socket)?,
         CniCommand::Uninstall(dirs) => uninstall(&dirs, &context.socket)?,
     };
@@ -66,7 +73,7 @@ pub(super) fn run(context: &mut Context<'_>, command: CniCommand) -> Result<Exit
 /// Runs the DaemonSet's installer. Kubernetes considers the node Ready once a CNI configuration
 /// exists. So the installer waits for the file of `--when`, which `weft-kube` creates when the
 /// router can attach pods.
-fn stay(context: &mut Context<'_>, arguments: &CniInstall) -> Result<ExitCode, CliError> {
+fn stay(socket: &Path, arguments: &CniInstall) -> anyhow::Result<()> {
     // Configure firewalld from the installer container rather than the router. Access to the host's
     // D-Bus is equivalent to root, and the router is exposed to the network.
     firewalld::keep_trusted(arguments.bridge.to_string())
@@ -81,17 +88,18 @@ fn stay(context: &mut Context<'_>, arguments: &CniInstall) -> Result<ExitCode, C
     loop {
         let is_due = arguments.when.as_deref().is_none_or(Path::exists);
         if is_due && !was_due {
-            let installed = install(arguments, &context.socket);
+            let installed = install(arguments, socket);
             if let Some(when) = &arguments.when {
                 record_error(installed.as_ref().err(), &install_error_file(when));
             }
             // An exit makes the pod unready, which stops a rollout. The kubelet then tries again.
-            context.show(Response::Done(installed?))?;
+            for line in installed? {
+                tracing::info!("{line}");
+            }
         }
         was_due = is_due;
         if let Ok(result) = ended.recv_timeout(WHEN_INTERVAL) {
-            result.context("cannot keep running")?;
-            return Ok(ExitCode::Done);
+            return result.context("cannot keep running");
         }
     }
 }

@@ -1,15 +1,21 @@
 //! The config file. Its keys are the flags of `weft launch`, and its values replace their defaults.
 //! The precedence is: flag, environment variable, config file.
 
-use std::{collections::BTreeMap, fs, io, path::Path};
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
 
-use clap::{Arg, ArgAction, Command, CommandFactory, builder::Resettable};
-use toml::de::{DeTable, DeValue};
+use clap::{Arg, ArgAction, Command, CommandFactory, FromArgMatches, builder::Resettable};
+use toml_edit::{Document, Key, Value};
+use weft_program::{file, flags, value::switch};
 
-use super::{args::Args, error::CliError};
+use super::args::{self, Args, Launch};
+use super::error::CliError;
 
 /// The default config file. It need not exist.
 pub(super) const DEFAULT_PATH: &str = "/etc/weft/weft.toml";
+/// The maximum size of a config file, in bytes.
+pub(super) const LIMIT: usize = 1 << 20;
 /// The commands that read router settings. `socket` applies to every command.
 const COMMANDS: [&str; 6] = ["launch", "init", "join", "doctor", "reset", "uninstall"];
 /// Flags that are not allowed in the config file, because they control the CLI rather than the
@@ -38,7 +44,7 @@ impl ConfigFile {
     /// Reads the given config file, or the default one if it exists.
     pub(super) fn read(given: Option<&Path>, reader: Reader) -> Result<Self, CliError> {
         let path = given.unwrap_or(Path::new(DEFAULT_PATH));
-        match fs::read_to_string(path) {
+        match file::read(path, LIMIT) {
             Ok(text) => Self::parse(&text, reader).map_err(|(line, error)| {
                 CliError::Usage(format!("{}, line {line}: {error}", path.display()))
             }),
@@ -55,36 +61,25 @@ impl ConfigFile {
     /// Parses a config file. An error includes its line number.
     pub(super) fn parse(text: &str, reader: Reader) -> Result<Self, (usize, String)> {
         let line = |at: usize| text.bytes().take(at).filter(|byte| *byte == b'\n').count() + 1;
-        let table = DeTable::parse(text).map_err(|error| {
+        let table = Document::parse(text).map_err(|error| {
             let offset = error.span().map_or(0, |span| span.start);
             (line(offset), error.message().to_owned())
         })?;
 
         let known = keys();
         let mut settings = BTreeMap::new();
-        for (key, value) in table.get_ref() {
-            let name: &str = key.get_ref().as_ref();
-            let at = line(key.span().start);
+        for (name, item) in table.iter() {
             // A client keeps the other known settings unvalidated, because commands such as
             // `weft token` read them.
-            if reader == Reader::Client && !CLIENT_KEYS.contains(&name) {
-                if let Some(arg) = known.get(name)
-                    && let Some(values) = words(value.get_ref())
-                {
-                    settings.insert(arg.get_id().to_string(), values);
+            let is_checked = reader == Reader::Router || CLIENT_KEYS.contains(&name);
+            match setting(&known, name, item.as_value(), is_checked) {
+                Ok(setting) => settings.extend([setting]),
+                Err(_) if !is_checked => {}
+                Err(error) => {
+                    let span = table.key(name).and_then(Key::span);
+                    return Err((line(span.unwrap_or_default().start), error));
                 }
-                continue;
             }
-
-            let Some(arg) = known.get(name) else {
-                return Err((at, unknown(name, known.keys().map(String::as_str))));
-            };
-            let Some(values) = words(value.get_ref()) else {
-                let message = format!("'{name}' must be a string, integer, boolean or list");
-                return Err((at, message));
-            };
-            check(name, arg, &values).map_err(|error| (at, error))?;
-            settings.insert(arg.get_id().to_string(), values);
         }
         Ok(Self(settings))
     }
@@ -139,47 +134,73 @@ fn unknown<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> String {
     )
 }
 
+/// Returns the argument ID and the words of a line of the file.
+fn setting(
+    known: &BTreeMap<String, Arg>,
+    name: &str,
+    value: Option<&Value>,
+    is_checked: bool,
+) -> Result<(String, Vec<String>), String> {
+    let Some(arg) = known.get(name) else {
+        return Err(unknown(name, known.keys().map(String::as_str)));
+    };
+    let Some(mut values) = value.and_then(|value| words(arg, value)) else {
+        return Err(format!(
+            "'{name}' must be a string, integer, boolean or list"
+        ));
+    };
+    if is_switch(arg) {
+        let is_on = switch(&values.join(","));
+        let is_on = is_on.map_err(|_| format!("'{name}' must be true or false"))?;
+        values = vec![is_on.to_string()];
+    } else if is_checked {
+        meaning(arg, &values).map_err(|error| CliError::usage(&error).to_string())?;
+    }
+    Ok((arg.get_id().to_string(), values))
+}
+
 /// Converts a TOML value to command-line words: one for a scalar, or one per list element.
-fn words(value: &DeValue<'_>) -> Option<Vec<String>> {
+fn words(arg: &Arg, value: &Value) -> Option<Vec<String>> {
     match value {
-        DeValue::String(text) => Some(vec![text.to_string()]),
-        DeValue::Integer(number) => Some(vec![number.to_string()]),
-        DeValue::Boolean(switch) => Some(vec![switch.to_string()]),
-        DeValue::Array(elements) => {
-            let words = elements.iter().map(|element| words(element.get_ref()));
+        Value::String(text) => Some(flags::values(arg, text.value())),
+        Value::Integer(number) => Some(vec![number.value().to_string()]),
+        Value::Boolean(switch) => Some(vec![switch.value().to_string()]),
+        Value::Array(elements) => {
+            let words = elements.iter().map(|element| words(arg, element));
             Some(words.collect::<Option<Vec<_>>>()?.concat())
         }
-        DeValue::Float(_) | DeValue::Datetime(_) | DeValue::Table(_) => None,
+        Value::Float(_) | Value::Datetime(_) | Value::InlineTable(_) => None,
     }
 }
 
-/// Validates a value by parsing it as a command-line argument.
-fn check(name: &str, arg: &Arg, values: &[String]) -> Result<(), String> {
-    if matches!(arg.get_action(), ArgAction::SetTrue) {
-        let is_switch = matches!(values, [value] if value == "true" || value == "false");
-        return if is_switch {
-            Ok(())
-        } else {
-            Err(format!("'{name}' must be true or false"))
-        };
-    }
-    let typed = values.iter().map(|value| match arg.get_long() {
-        Some(flag) => format!("--{flag}={value}"),
-        None => value.clone(),
+pub(super) fn is_switch(arg: &Arg) -> bool {
+    matches!(arg.get_action(), ArgAction::SetTrue)
+}
+
+/// Whether two spellings of a setting mean the same. No words stand for its default.
+pub(super) fn is_same(key: &str, one: &[String], other: &[String]) -> bool {
+    let parsed = |values| meaning(keys().get(key)?, values).ok();
+    one == other || parsed(one).is_some_and(|one| parsed(other) == Some(one))
+}
+
+/// Returns the flags and the socket of a router that has no other setting than this one.
+fn meaning(arg: &Arg, values: &[String]) -> Result<(Box<Launch>, PathBuf), clap::Error> {
+    let typed = values.iter().filter_map(|value| match arg.get_long() {
+        Some(flag) if is_switch(arg) => (switch(value) == Ok(true)).then(|| format!("--{flag}")),
+        Some(flag) => Some(format!("--{flag}={value}")),
+        None => Some(value.clone()),
     });
-    let line = ["weft", "launch"]
-        .into_iter()
-        .map(str::to_owned)
-        .chain(typed);
+    let line = ["weft", "launch"].map(str::to_owned).into_iter();
     // An invalid environment variable must not be blamed on the file.
     let ignore_env = |arg: Arg| arg.env(Resettable::Reset);
     let command = Args::command()
         .mut_args(ignore_env)
         .mut_subcommand("launch", |launch| launch.mut_args(ignore_env));
-    command
-        .try_get_matches_from(line)
-        .map(drop)
-        .map_err(|error| CliError::usage(&error).to_string())
+    let args = Args::from_arg_matches(&command.try_get_matches_from(line.chain(typed))?)?;
+    let args::Command::Launch { flags, .. } = args.command else {
+        unreachable!("the line begins with `weft launch`");
+    };
+    Ok((flags, args.socket))
 }
 
 #[cfg(test)]
@@ -187,10 +208,10 @@ mod tests {
     use std::ffi::OsString;
 
     use super::*;
-    use crate::{args, parse};
+    use crate::parse;
 
     /// Parses `weft launch` with this config file and these arguments.
-    fn launch(file: &str, arguments: &str) -> args::Launch {
+    fn launch(file: &str, arguments: &str) -> Launch {
         let settings = ConfigFile::parse(file, Reader::Router).unwrap();
         let arguments = ["weft", "launch"]
             .into_iter()
@@ -254,7 +275,7 @@ mod tests {
             (
                 found.mtu.unwrap().get(),
                 found.site.as_str(),
-                found.log.as_str()
+                found.logging.log.to_string().as_str()
             ),
             (1400, "west", "weft=debug")
         );

@@ -3,25 +3,25 @@
 mod reload;
 
 use std::{
-    fs,
-    io::{self, Read},
+    fs, io,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
 };
 
 use anyhow::Context as _;
 use ipnet::IpNet;
-use tracing_subscriber::filter::Targets;
 use weft_api::ApiError;
 use weft_gossip::{Keyring, TransportKind};
+use weft_program::log::Log;
 
-use super::{args::Launch, error::CliError, log, ports};
+use super::{args::Launch, error::CliError, ports, secret};
 use crate::config_file::{ConfigFile, Reader};
 use crate::exit_code::ExitCode;
 use weft_router::config::{
     Config, ConfigError, Ipv6Addresses, Ipv6Prefix, Nickname, Ports, Range, parse_keyring,
 };
 use weft_router::daemon::{self, ConfigSource};
+use weft_router::status::io::journal;
 use weft_router::store::io as store;
 
 pub(super) use reload::{Invocation, RELOADABLE};
@@ -29,8 +29,6 @@ pub(super) use reload::{Invocation, RELOADABLE};
 /// The value of `--secret-file` for running without a cluster secret: any router can join, and
 /// frames are unencrypted.
 pub(super) const NONE: &str = "none";
-/// Maximum size of the secret file in bytes. A larger file was probably specified by mistake.
-const SECRET_FILE_LIMIT: u64 = 4096;
 
 /// Returns the value of `WEFT_SECRET`.
 fn environment_secret() -> Result<Option<String>, CliError> {
@@ -44,14 +42,14 @@ fn environment_secret() -> Result<Option<String>, CliError> {
 /// one.
 pub(super) fn configured(file: Option<&Path>) -> Result<Config, CliError> {
     let (flags, socket) = flags_of(&ConfigFile::read(file, Reader::Router)?)?;
-    Ok(config(flags, socket, environment_secret()?)?.0)
+    config(flags, socket, environment_secret()?)
 }
 
 /// Returns the configuration that these settings give, but does not read the secret.
 pub(super) fn without_secret(settings: &ConfigFile) -> Result<Config, CliError> {
     let (mut flags, socket) = flags_of(settings)?;
     flags.secret_file = None;
-    Ok(config(flags, socket, None)?.0)
+    config(flags, socket, None)
 }
 
 /// Returns the flags and the socket that a bare `weft launch` has with these settings.
@@ -79,7 +77,7 @@ pub(super) fn check(
     context: &mut super::Context<'_>,
     arguments: Launch,
 ) -> Result<ExitCode, CliError> {
-    let (config, _) = config(arguments, context.socket.clone(), environment_secret()?)?;
+    let config = config(arguments, context.socket.clone(), environment_secret()?)?;
     crate::setup::check_service_can_read(context.config.as_deref())?;
     let mut lines = vec!["the configuration is valid".to_owned()];
     if let Err(error) = daemon::check(&config) {
@@ -97,7 +95,7 @@ pub(super) fn check(
 /// there yet.
 pub(super) fn guard(mut arguments: Launch, socket: PathBuf) -> Result<ExitCode, CliError> {
     arguments.secret_file = None;
-    daemon::guard(&config(arguments, socket, None)?.0)?;
+    daemon::guard(&config(arguments, socket, None)?)?;
     Ok(ExitCode::Done)
 }
 
@@ -133,7 +131,8 @@ pub(super) fn run(
         ))
     });
 
-    let (config, filter) = config(*arguments, socket, secret.clone())?;
+    let logging = arguments.logging.clone();
+    let config = config(*arguments, socket, secret.clone())?;
     if config.secret.is_none()
         && std::env::var_os("WEAVE_PASSWORD").is_some_and(|value| !value.is_empty())
     {
@@ -145,7 +144,7 @@ pub(super) fn run(
         return Err(anyhow::anyhow!(NEEDS_ROOT).into());
     }
 
-    let log = log::start(filter, config.log_format);
+    let log = Log::start(&logging, journal::keep);
     if let Some(file) = exposed {
         tracing::warn!(
             file = %file.display(),
@@ -160,6 +159,7 @@ pub(super) fn run(
     let source = ConfigSource {
         files,
         secret_file,
+        read_secret,
         launch,
         read: Box::new(read),
     };
@@ -199,7 +199,7 @@ pub(super) fn idle_metrics() -> Result<String, CliError> {
     let crate::args::Command::Launch { flags, .. } = args.command else {
         return Err(CliError::Unexpected);
     };
-    Ok(daemon::idle_metrics(&config(*flags, args.socket, None)?.0)?)
+    Ok(daemon::idle_metrics(&config(*flags, args.socket, None)?)?)
 }
 
 /// The message for a user who lacks the privileges to run a router.
@@ -216,13 +216,8 @@ pub(super) fn has_cap_net_admin() -> bool {
 }
 
 /// Builds the configuration; `secret` is the value of `WEFT_SECRET`.
-fn config(
-    launch: Launch,
-    socket: PathBuf,
-    secret: Option<String>,
-) -> Result<(Config, Targets), CliError> {
+fn config(launch: Launch, socket: PathBuf, secret: Option<String>) -> Result<Config, CliError> {
     let router = launch.router;
-    let filter = log::filter(&launch.log)?;
     let mut peers = Vec::new();
     let mut seen = std::collections::BTreeSet::new();
     for peer in launch.peers {
@@ -272,12 +267,10 @@ fn config(
         state_dir: router.state_dir,
         socket,
         metrics: launch.metrics.0,
-        log: launch.log,
-        log_format: launch.log_format,
         peers,
     };
     check_conflicts(&config)?;
-    Ok((config, filter))
+    Ok(config)
 }
 
 /// Returns the keys in the secret file, or else in `secret`, the value of `WEFT_SECRET`.
@@ -363,9 +356,9 @@ fn is_world_readable(path: &Path) -> bool {
     fs::metadata(path).is_ok_and(|file| file.is_file() && file.mode() & libc::S_IROTH != 0)
 }
 
-fn read_secret(path: &Path) -> Result<Keyring, CliError> {
+fn read_secret(path: &Path) -> Result<Keyring, ConfigError> {
     let shown = path.display();
-    let file = fs::File::open(path).map_err(|error| {
+    let text = weft_program::file::read(path, secret::FILE_LIMIT).map_err(|error| {
         let advice = if error.kind() == io::ErrorKind::PermissionDenied {
             "; the service reads it as the user `weft`: give it group weft and mode 640"
         } else if error.kind() == io::ErrorKind::NotFound {
@@ -377,18 +370,8 @@ fn read_secret(path: &Path) -> Result<Keyring, CliError> {
             "cannot read the secret file {shown}: {error}{advice}"
         ))
     })?;
-
-    let mut text = String::new();
-    let read = file.take(SECRET_FILE_LIMIT + 1).read_to_string(&mut text);
-    let length =
-        read.map_err(|error| ConfigError(format!("cannot read the secret file {shown}: {error}")))?;
-    if length as u64 > SECRET_FILE_LIMIT {
-        return Err(CliError::Usage(format!(
-            "the secret file {shown} is longer than {SECRET_FILE_LIMIT} bytes"
-        )));
-    }
     parse_keyring(&text)
-        .map_err(|error| CliError::Usage(format!("invalid secret file {shown}: {error}")))
+        .map_err(|error| ConfigError(format!("invalid secret file {shown}: {error}")))
 }
 
 #[cfg(test)]
@@ -398,7 +381,7 @@ mod tests {
     use super::*;
     use crate::args::{Args, Command};
     use weft_api::Token;
-    use weft_router::config::{Capture, Cipher, Init, LogFormat};
+    use weft_router::config::{Capture, Cipher, Init};
     use weft_router::store::io::protection;
 
     fn parse(flags: &[&str], secret: Option<&str>) -> Result<Config, CliError> {
@@ -407,7 +390,7 @@ mod tests {
         let Command::Launch { flags: launch, .. } = args.command else {
             panic!("launch is launch")
         };
-        config(*launch, args.socket, secret.map(str::to_owned)).map(|(config, _)| config)
+        config(*launch, args.socket, secret.map(str::to_owned))
     }
 
     #[test]
@@ -438,10 +421,6 @@ mod tests {
         assert_eq!(config.state_dir, Path::new("/var/lib/weft"));
         assert_eq!(config.socket, Path::new("/run/weft/weft.sock"));
         assert_eq!(config.metrics.unwrap().to_string(), "127.0.0.1:6782");
-        assert_eq!(
-            (config.log.as_str(), config.log_format),
-            ("info", LogFormat::Text)
-        );
         assert!(config.peers.is_empty());
     }
 
@@ -490,10 +469,6 @@ mod tests {
             (Path::new("/s"), Path::new("/x.sock"))
         );
         assert_eq!(config.metrics, None);
-        assert_eq!(
-            (config.log.as_str(), config.log_format),
-            ("weft=debug", LogFormat::Json)
-        );
         let peers: Vec<String> = config.peers.iter().map(ToString::to_string).collect();
         assert_eq!(peers, ["host2:6783", "[fd00::2]:7000", "quic://far:6783"]);
     }

@@ -34,7 +34,6 @@ mod hints;
 mod io;
 mod ipam;
 mod launch;
-mod log;
 mod map;
 mod outage;
 mod output;
@@ -58,12 +57,12 @@ use std::{ffi::OsString, path::PathBuf};
 
 use anyhow::Context as _;
 use clap::{
-    Arg, Command, CommandFactory, FromArgMatches,
-    builder::Resettable,
+    Command, CommandFactory, FromArgMatches,
     error::{ContextKind, ErrorKind},
 };
 use serde_json::json;
 use weft_api::{Client, Request, Response};
+use weft_program::{flags, log};
 
 use args::{Args, OutputFormat};
 use config_file::{ConfigFile, Reader};
@@ -75,10 +74,10 @@ pub use setup::fuzz_token;
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
     let mut output = Output::new();
-    match run(std::env::args_os(), &mut output) {
+    match run(flags::arguments(), &mut output) {
         Ok(code) => code,
         Err(error) => {
-            weft_api::journal::begin_error();
+            log::begin_error();
             output.error(&error.to_string());
             error.exit_code()
         }
@@ -166,11 +165,6 @@ impl Context<'_> {
     }
 }
 
-/// The arguments of `weft launch` for which an empty environment variable counts as unset. A
-/// Kubernetes manifest may leave these variables empty, either because the cluster has one node or
-/// to let the config file set them.
-const EMPTY_IS_UNSET: [&str; 2] = ["peers", "site"];
-
 /// Builds the clap command. The help omits environment variables, because their names follow from
 /// the flags.
 fn command() -> Command {
@@ -184,20 +178,9 @@ fn command() -> Command {
 
 /// Builds the clap command whose defaults are the values in the config file.
 fn configured_command(settings: &ConfigFile) -> Command {
-    let unset = |arg: Arg| {
-        let value = arg.get_env().and_then(std::env::var_os);
-        if value.is_some_and(|value| value.is_empty()) {
-            arg.env(Resettable::Reset)
-        } else {
-            arg
-        }
-    };
-    let mut command = settings.apply(command());
+    let mut command = flags::with_variables(settings.apply(command()));
     if table::terminal_width().is_none() {
         command = command.term_width(0); // Help is not wrapped in a pipe.
-    }
-    for name in EMPTY_IS_UNSET {
-        command = command.mut_subcommand("launch", |launch| launch.mut_arg(name, unset));
     }
     command
 }

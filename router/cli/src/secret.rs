@@ -1,21 +1,16 @@
 //! Generates a cluster secret, and reads the one in `--key-file`. With that, a router that lacks
 //! the secret acts as an admin for one request.
 
-use std::{
-    fs::File,
-    io::{self, Read},
-    path::Path,
-};
-
 use anyhow::Context as _;
 use rand::{TryRng, rngs::SysRng};
 use weft_api::{Request, Sensitive, Token};
+use weft_program::file;
 
 use super::{Context, args::Signing, error::CliError};
 use crate::exit_code::ExitCode;
 
-/// Maximum number of bytes read from a key file.
-const KEY_FILE_LIMIT: u64 = 4096;
+/// Maximum size of a secret file in bytes. A larger file was probably specified by mistake.
+pub(super) const FILE_LIMIT: usize = 4 << 10;
 
 /// Prints a new cluster secret.
 pub(super) fn generate(context: &mut Context<'_>) -> Result<ExitCode, CliError> {
@@ -36,16 +31,11 @@ pub(super) struct KeyFile(pub(super) Option<String>);
 impl Signing {
     /// Reads the key file; `-` is stdin.
     pub(super) fn read(&self) -> Result<KeyFile, CliError> {
-        let Some(file) = &self.key_file else {
+        let Some(path) = &self.key_file else {
             return Ok(KeyFile(None));
         };
-        let text = if file == Path::new("-") {
-            io::read_to_string(io::stdin().take(KEY_FILE_LIMIT))
-        } else {
-            File::open(file).and_then(|file| io::read_to_string(file.take(KEY_FILE_LIMIT)))
-        };
-        let text =
-            text.with_context(|| format!("cannot read the secret from {}", file.display()))?;
+        let text = file::read_argument(path, FILE_LIMIT)
+            .with_context(|| format!("cannot read the secret from {}", path.display()))?;
         Ok(KeyFile(Some(text)))
     }
 }

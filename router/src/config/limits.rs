@@ -1,5 +1,4 @@
-//! Small enumerated or bounded values: capture backend, cipher, log format, MTU, VNI and metrics
-//! address.
+//! Small enumerated or bounded values: capture backend, cipher, MTU, VNI and metrics address.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -40,16 +39,6 @@ impl fmt::Display for Cipher {
         clap::ValueEnum::to_possible_value(self)
             .map_or(Ok(()), |value| f.write_str(value.get_name()))
     }
-}
-
-/// The format of log lines.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-pub enum LogFormat {
-    /// Human-readable text.
-    #[default]
-    Text,
-    /// One JSON object per line.
-    Json,
 }
 
 /// An MTU in bytes, 576 to 65485.

@@ -1,12 +1,12 @@
 //! Reloads the configuration on SIGHUP, and follows the Secret of a DaemonSet.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use weft_api::{ApiError, Code, LaunchSettings, Problem};
 use weft_gossip::{Keyring, TransportKind};
 
-use crate::config::{Config, ConfigError, parse_keyring};
+use crate::config::{Config, ConfigError};
 use crate::io::clock;
 use crate::node::Node;
 use crate::store::io::protection;
@@ -33,6 +33,8 @@ pub struct ConfigSource {
     pub files: Vec<PathBuf>,
     /// The secret file among them.
     pub secret_file: Option<PathBuf>,
+    /// Reads the keys in a secret file.
+    pub read_secret: fn(&Path) -> Result<Keyring, ConfigError>,
     /// The answer to a client that asks for the settings. It is an error if the router runs with
     /// flags that no config file can express, such as a path that is not UTF-8.
     pub launch: Result<LaunchSettings, ApiError>,
@@ -70,8 +72,7 @@ impl Reloader {
             return;
         }
 
-        let text = std::fs::read_to_string(path).map_err(|error| ConfigError(error.to_string()));
-        match text.and_then(|text| parse_keyring(&text)) {
+        match (self.source.read_secret)(path) {
             Ok(keyring) => {
                 self.problem.take_if(|problem| problem.subject == SUBJECT);
                 self.set_secret(Some(keyring), node);

@@ -4,14 +4,14 @@ use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use etherparse::{IcmpEchoHeader, Icmpv4Header, Icmpv4Type};
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
 /// Timeout for the reply to one echo request.
 const TIMEOUT: Duration = Duration::from_secs(1);
-/// The ICMP types.
-const REQUEST: u8 = 8;
+/// The ICMP type of a reply.
 const REPLY: u8 = 0;
 
 /// Sends up to three echo requests, and returns on the first reply.
@@ -74,36 +74,9 @@ async fn wait_for_reply(socket: &UdpSocket, payload: &[u8]) {
     }
 }
 
-fn request(sequence: u8, payload: &[u8]) -> Vec<u8> {
-    // Type, code, checksum (2 bytes), identifier (2) and sequence number (2). The identifier is
-    // arbitrary, because replies are matched by their payload.
-    let mut packet = vec![REQUEST, 0, 0, 0, 0x57, 0x65, 0, sequence];
-    packet.extend(payload);
-    let sum = checksum(&packet).to_be_bytes();
-    packet[2..4].copy_from_slice(&sum);
-    packet
-}
-
-/// The Internet checksum (RFC 1071).
-fn checksum(packet: &[u8]) -> u16 {
-    let words = packet
-        .chunks(2)
-        .map(|pair| u32::from(pair[0]) << 8 | u32::from(pair.get(1).copied().unwrap_or(0)));
-    let mut sum: u32 = words.sum();
-    while sum > 0xffff {
-        sum = (sum & 0xffff) + (sum >> 16);
-    }
-    !u16::try_from(sum).unwrap_or_default()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_packet_with_its_checksum_sums_to_zero() {
-        for payload in [&b"weft"[..], b"odd"] {
-            assert_eq!(checksum(&request(2, payload)), 0);
-        }
-    }
+fn request(seq: u16, payload: &[u8]) -> Vec<u8> {
+    // The identifier is arbitrary, because replies are matched by their payload.
+    let echo = Icmpv4Type::EchoRequest(IcmpEchoHeader { id: 0x5765, seq });
+    let header = Icmpv4Header::with_checksum(echo, payload);
+    [&header.to_bytes()[..], payload].concat()
 }

@@ -1,21 +1,20 @@
-//! A client for the Docker Engine API, which provides networks, containers and events.
+//! What the plugin asks of the Docker Engine API: networks, containers and events.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow, ensure};
-use axum::body::{Body, BodyDataStream, to_bytes};
-use axum::http::{Request, StatusCode, header};
+use anyhow::{Context as _, Result, ensure};
+use axum::body::{Body, BodyDataStream};
+use axum::http::StatusCode;
 use futures_util::future::try_join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use hyper::client::conn::http1::{SendRequest, handshake};
-use hyper_util::rt::TokioIo;
+use hyper::client::conn::http1::SendRequest;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use tokio::net::UnixStream;
 use tokio::time::{Instant, timeout};
 use weft_api::StoppedContainer;
+use weft_docker::Response;
 
 use crate::listed::Listed;
 use crate::members::{Container, Image, Network};
@@ -30,8 +29,6 @@ const BLOCKED_AFTER: Duration = Duration::from_millis(500);
 /// URL-encoded.
 const LIST_STOPPED: &str =
     "/containers/json?all=1&filters=%7B%22status%22%3A%5B%22exited%22%2C%22restarting%22%5D%7D";
-/// Maximum response size in bytes.
-const ANSWER_LIMIT: usize = 64 << 20;
 /// The events that change the networks, or a container's names, connections or health.
 const EVENTS: [&str; 11] = [
     "create",
@@ -126,7 +123,7 @@ impl Events {
                 return serde_json::from_slice(&line).context("cannot decode an event of Docker");
             }
             ensure!(
-                self.buffer.len() <= ANSWER_LIMIT,
+                self.buffer.len() <= Response::LIMIT,
                 "an event of Docker is too large"
             );
             let chunk = self
@@ -150,11 +147,11 @@ impl Docker {
             "/events?filters=%7B%22event%22%3A%5B%22{}%22%5D%7D",
             EVENTS.join("%22%2C%22")
         );
-        let (stream, sender) = timeout(TIMEOUT, self.get(&path))
+        let Response { body, sender } = timeout(TIMEOUT, self.get(&path))
             .await
             .context("subscribing to Docker events timed out")??;
         Ok(Events {
-            stream: stream.into_data_stream(),
+            stream: body.into_data_stream(),
             buffer: Vec::new(),
             _sender: sender,
         })
@@ -244,34 +241,13 @@ impl Docker {
     }
 
     async fn read<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
-        let answered = async {
-            let (body, _sender) = self.get(path).await?;
-            let bytes = to_bytes(body, ANSWER_LIMIT).await?;
-            Ok(serde_json::from_slice(&bytes)?)
-        };
+        let answered = async { self.get(path).await?.json().await };
         timeout(TIMEOUT, answered)
             .await
             .with_context(|| format!("Docker API request {path} timed out"))?
     }
 
-    /// Sends a request on a new connection. The caller must keep the sender while it reads the
-    /// body.
-    async fn get(&self, path: &str) -> Result<(Body, SendRequest<Body>)> {
-        let stream = UnixStream::connect(&self.socket)
-            .await
-            .with_context(|| format!("cannot connect to Docker at {}", self.socket.display()))?;
-        let (mut sender, connection) = handshake(TokioIo::new(stream)).await?;
-        tokio::spawn(connection);
-
-        let request = Request::get(path)
-            .header(header::HOST, "docker")
-            .body(Body::empty())?;
-        let response = sender.send_request(request).await?;
-        if !response.status().is_success() {
-            // The status is the cause, so that `image` can downcast to it.
-            let error = anyhow!(response.status());
-            return Err(error.context(format!("Docker API request {path} failed")));
-        }
-        Ok((Body::new(response.into_body()), sender))
+    async fn get(&self, path: &str) -> Result<Response> {
+        weft_docker::send(&self.socket, "GET", path, None).await
     }
 }

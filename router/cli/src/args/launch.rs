@@ -6,16 +6,18 @@ use clap::Args as Group;
 use ipnet::IpNet;
 use weft_fastpath::PortLimits;
 use weft_gossip::{ClusterId, Target};
+use weft_program::log::LogFlags;
+use weft_program::value::{item, switch};
 use weft_sleeve::rate::Rate;
 
-use crate::value::{Lifetime, switch};
+use crate::value::Lifetime;
 use weft_router::config::{
-    self, Init, InterfaceName, Ipv6Prefix, LogFormat, MetricsAddress, Mtu, Nickname, Range, Vni,
+    self, Init, InterfaceName, Ipv6Prefix, MetricsAddress, Mtu, Nickname, Range, Vni,
 };
 
 /// The router settings that `doctor`, `reset` and `uninstall` also need, for when the router is not
 /// running.
-#[derive(Debug, Group)]
+#[derive(Debug, PartialEq, Group)]
 pub(crate) struct RouterFlags {
     /// State directory
     #[arg(
@@ -49,7 +51,7 @@ pub(crate) struct Setup {
 }
 
 /// The parsed flags of `weft launch`. `crate::launch` converts them to a `Config`.
-#[derive(Debug, Group)]
+#[derive(Debug, PartialEq, Group)]
 pub(crate) struct Launch {
     /// Human-readable name of this router [default: the hostname]
     #[arg(long, value_name = "NAME", env = "WEFT_NICKNAME")]
@@ -67,20 +69,12 @@ pub(crate) struct Launch {
     #[arg(long, value_name = "PATH", env = "WEFT_SECRET_FILE")]
     pub secret_file: Option<PathBuf>,
     /// Allow unencrypted traffic to peers in these subnets, if they allow it too
-    #[arg(
-        long,
-        value_name = "CIDR,...",
-        env = "WEFT_TRUSTED_SUBNETS",
-        value_delimiter = ','
-    )]
+    #[arg(long, value_name = "CIDR,...", env = "WEFT_TRUSTED_SUBNETS")]
+    #[arg(value_delimiter = ',', value_parser = item::<IpNet>)]
     pub trusted_subnets: Vec<IpNet>,
     /// Route between the cluster and the machines in these subnets through this host
-    #[arg(
-        long,
-        value_name = "CIDR,...",
-        env = "WEFT_ROUTED_SUBNETS",
-        value_delimiter = ','
-    )]
+    #[arg(long, value_name = "CIDR,...", env = "WEFT_ROUTED_SUBNETS")]
+    #[arg(value_delimiter = ',', value_parser = item::<IpNet>)]
     pub routed_subnets: Vec<IpNet>,
     /// Keep source addresses towards these subnets; their machines then need a return route
     #[arg(long, env = "WEFT_NO_ROUTE_MASQUERADE", value_parser = switch)]
@@ -222,21 +216,11 @@ pub(crate) struct Launch {
         default_value = "127.0.0.1:6782"
     )]
     pub metrics: MetricsAddress,
-    /// Log level (error, warn, info, debug, trace, off) or MODULE=LEVEL,...
-    #[arg(long, value_name = "FILTER", env = "WEFT_LOG", default_value = "info")]
-    pub log: String,
-    /// Log format
-    #[arg(
-        long,
-        value_name = "text|json",
-        env = "WEFT_LOG_FORMAT",
-        value_enum,
-        hide_possible_values = true,
-        default_value = "text"
-    )]
-    pub log_format: LogFormat,
+    #[command(flatten)]
+    pub logging: LogFlags,
     /// HOST, HOST:PORT, [IPV6]:PORT or quic://HOST[:PORT]
-    #[arg(value_name = "PEER", env = "WEFT_PEERS", value_delimiter = ',')]
+    #[arg(value_name = "PEER", env = "WEFT_PEERS")]
+    #[arg(value_delimiter = ',', value_parser = item::<Target>)]
     pub peers: Vec<Target>,
 }
 

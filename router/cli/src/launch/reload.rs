@@ -5,13 +5,13 @@ use std::ffi::OsString;
 use std::path::Path;
 
 use weft_api::{LaunchSettings, Sensitive};
+use weft_program::log::Log;
 use weft_router::daemon::Reloaded;
 use weft_router::store::io::protection;
 
 use crate::args::Command;
-use crate::config_file::{ConfigFile, DEFAULT_PATH, Reader};
+use crate::config_file::{self, ConfigFile, DEFAULT_PATH, Reader};
 use crate::error::CliError;
-use crate::log::LogFilter;
 use crate::setup::Settings;
 
 /// The settings that a reload applies.
@@ -40,11 +40,7 @@ impl Invocation {
 
     /// Validates all settings, and only then applies the log filter. The router applies the other
     /// reloadable settings from the result. `secret` is the value of `WEFT_SECRET`.
-    pub(super) fn reload(
-        &self,
-        secret: Option<String>,
-        log: &LogFilter,
-    ) -> Result<Reloaded, CliError> {
+    pub(super) fn reload(&self, secret: Option<String>, log: &Log) -> Result<Reloaded, CliError> {
         check_rereadable(self.config_path.as_deref())?;
         let file = ConfigFile::read(self.config_path.as_deref(), Reader::Router)?;
         let args =
@@ -53,18 +49,20 @@ impl Invocation {
             return Err(CliError::Unexpected);
         };
         check_rereadable(flags.secret_file.as_deref())?;
-        let (config, filter) = super::config(*flags, args.socket, secret)?;
+        let filter = flags.logging.log.clone();
+        let config = super::config(*flags, args.socket, secret)?;
         // A router that has had a secret must not lose it merely because the setting is missing.
         protection::check(&config)?;
 
         let before = self.values(&self.file)?;
         let mut needs_restart = Vec::new();
         for (name, value) in self.values(&file)? {
-            if before.get(&name) != Some(&value) && !RELOADABLE.contains(&name.as_str()) {
+            let is_same = |before: &Vec<String>| config_file::is_same(&name, before, &value);
+            if !RELOADABLE.contains(&name.as_str()) && !before.get(&name).is_some_and(is_same) {
                 needs_restart.push(name);
             }
         }
-        log.set(filter);
+        log.set_filter(filter);
         Ok(Reloaded {
             config,
             needs_restart,
@@ -72,7 +70,7 @@ impl Invocation {
     }
 
     /// Returns the value of every setting, from whichever source takes precedence.
-    fn values(&self, file: &ConfigFile) -> Result<BTreeMap<String, Vec<OsString>>, CliError> {
+    fn values(&self, file: &ConfigFile) -> Result<BTreeMap<String, Vec<String>>, CliError> {
         let mut command = crate::configured_command(file);
         let matches = command
             .try_get_matches_from_mut(&self.arguments)
@@ -85,7 +83,8 @@ impl Invocation {
             let id = arg.get_id().as_str();
             let words = matches.try_get_raw(id).ok().flatten().into_iter().flatten();
             let key = arg.get_long().unwrap_or(id);
-            (key.to_owned(), words.map(OsString::from).collect())
+            let words = words.map(|word| word.display().to_string());
+            (key.to_owned(), words.collect())
         });
         Ok(values.collect())
     }

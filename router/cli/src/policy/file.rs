@@ -7,9 +7,10 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use serde_json::Value;
 use weft_policy::Manifest;
+use weft_program::file::read_argument;
 
-use crate::cluster_entry;
-
+/// The maximum size of a file, in bytes. It takes the export of a cluster that is full of policies.
+const SIZE_LIMIT: usize = 32 << 20;
 /// The limits on a YAML file. The parser's defaults are too low for the manifest of a large
 /// application.
 const DOCUMENT_LIMIT: usize = 100_000;
@@ -55,7 +56,8 @@ pub(super) fn read(paths: &[PathBuf], namespace: Option<&str>) -> anyhow::Result
 
     let mut has_empty_export = false;
     for file in &files {
-        let text = cluster_entry::read_text(file)?;
+        let text = read_argument(file, SIZE_LIMIT)
+            .with_context(|| format!("cannot read {}", shown(file)))?;
         let documents = documents(&text).context(shown(file))?;
         // A failed command produces nothing, and `--prune` would delete its policies. A file in a
         // directory may have only comments.

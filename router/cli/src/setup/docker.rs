@@ -4,15 +4,15 @@
 //! host.
 
 use std::collections::BTreeMap;
-use std::io::{Read, Write};
-use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use ipnet::Ipv4Net;
-use serde::Deserialize;
+use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json};
+use tokio::{runtime::Builder, time::timeout};
+use weft_docker::send;
 
 /// The name of the network that every host has.
 pub(super) const NETWORK: &str = "weft";
@@ -26,8 +26,6 @@ const SELF_CONTAINED_DRIVERS: [&str; 5] = ["bridge", "host", "ipvlan", "macvlan"
 const SOCKET: &str = "/run/docker.sock";
 /// How long Docker may take to answer. Under socket activation, the first request also starts it.
 const TIMEOUT: Duration = Duration::from_secs(90);
-/// The maximum size of a response, in bytes.
-const LIMIT: u64 = 64 << 20;
 
 /// The Docker daemon of this host.
 pub(super) struct Docker(PathBuf);
@@ -99,7 +97,7 @@ impl Docker {
         let ipam = json!({"Driver": DRIVER, "Config": [{"Subnet": range}]});
         let network =
             json!({"Name": NETWORK, "Driver": DRIVER, "IPAM": ipam, "CheckDuplicate": true});
-        self.request("POST /networks/create", Some(&network))?;
+        self.change("POST", "/networks/create", Some(&network))?;
         Ok(true)
     }
 
@@ -130,7 +128,7 @@ impl Docker {
             return Ok(None);
         };
         let bridge = self.inspect(bridge)?;
-        let info: Value = serde_json::from_str(&self.request("GET /info", None)?)?;
+        let info: Value = self.read("/info")?;
         let is_unused = bridge.containers().next().is_none()
             && networks
                 .iter()
@@ -141,58 +139,34 @@ impl Docker {
 
     /// Disconnects the containers of a network, which keep running, and removes it.
     pub(super) fn remove(&self, network: &Network) -> Result<()> {
+        let path = format!("/networks/{}", network.id);
         for container in network.containers() {
-            let request = format!("POST /networks/{}/disconnect", network.id);
             let body = json!({"Container": container, "Force": true});
-            self.request(&request, Some(&body))?;
+            self.change("POST", &format!("{path}/disconnect"), Some(&body))?;
         }
-        self.request(&format!("DELETE /networks/{}", network.id), None)?;
-        Ok(())
+        self.change("DELETE", &path, None)
     }
 
     fn inspect(&self, network: &Network) -> Result<Network> {
-        let body = self.request(&format!("GET /networks/{}", network.id), None)?;
-        Ok(serde_json::from_str(&body)?)
+        self.read(&format!("/networks/{}", network.id))
     }
 
     fn list(&self) -> Result<Vec<Network>> {
-        serde_json::from_str(&self.request("GET /networks", None)?)
-            .context("cannot decode Docker's networks")
+        self.read("/networks")
     }
 
-    /// Sends one request and returns the body of the response, if that reports success.
-    fn request(&self, request: &str, body: Option<&Value>) -> Result<String> {
-        let body = body.map(Value::to_string).unwrap_or_default();
-        let response = self
-            .exchange(request, &body)
-            .with_context(|| format!("Docker does not answer on {SOCKET}"))?;
-        let (head, body) = response
-            .split_once("\r\n\r\n")
-            .context("Docker's response is incomplete")?;
-
-        let status = head.split(' ').nth(1);
-        if !status.is_some_and(|status| status.starts_with('2')) {
-            let error: Value = serde_json::from_str(body).unwrap_or_default();
-            bail!(
-                "Docker rejects {request}: {}",
-                error["message"].as_str().unwrap_or(body)
-            );
-        }
-        Ok(body.to_owned())
+    fn read<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
+        wait(async { send(&self.0, "GET", path, None).await?.json().await })
     }
 
-    /// Returns the raw response to a request. HTTP/1.0 keeps it free of chunked encoding.
-    fn exchange(&self, request: &str, body: &str) -> std::io::Result<String> {
-        let mut stream = UnixStream::connect(&self.0)?;
-        stream.set_read_timeout(Some(TIMEOUT))?;
-        let headers = format!(
-            "Host: docker\r\nContent-Type: application/json\r\nContent-Length: {}",
-            body.len()
-        );
-        stream.write_all(format!("{request} HTTP/1.0\r\n{headers}\r\n\r\n{body}").as_bytes())?;
-
-        let mut response = String::new();
-        stream.take(LIMIT).read_to_string(&mut response)?;
-        Ok(response)
+    fn change(&self, method: &str, path: &str, body: Option<&Value>) -> Result<()> {
+        wait(send(&self.0, method, path, body)).map(drop)
     }
+}
+
+/// Runs a request for at most [`TIMEOUT`].
+fn wait<T>(request: impl Future<Output = Result<T>>) -> Result<T> {
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    let answered = runtime.block_on(async { timeout(TIMEOUT, request).await });
+    answered.with_context(|| format!("Docker does not answer on {SOCKET}"))?
 }

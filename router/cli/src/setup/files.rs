@@ -267,7 +267,7 @@ fn create_directory(path: &Path) -> Result<()> {
 
 /// Reads a text file; `None` if it does not exist.
 pub(super) fn read(path: &Path) -> Result<Option<String>> {
-    match fs::read_to_string(path) {
+    match weft_program::file::read(path, crate::config_file::LIMIT) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         read => read
             .map(Some)

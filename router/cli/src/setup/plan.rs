@@ -7,10 +7,11 @@
 //! host's own.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
 use weft_gossip::{ClusterId, ClusterKey, Keyring};
+use weft_program::file;
 use weft_router::config::{Config, format_keys, parse_keyring};
 use weft_router::io::clock;
 use weft_router::store::State;
@@ -20,7 +21,7 @@ use super::secrets::{self, Offer};
 use super::settings::Settings;
 use super::token::JoinToken;
 use super::{Host, NONE};
-use crate::config_file::{ConfigFile, Reader};
+use crate::config_file::{self, ConfigFile, Reader};
 use crate::{launch, secret};
 
 /// The settings that cannot change once a host is set up, because its state, its containers or its
@@ -210,15 +211,15 @@ impl Plan {
 
     /// Writes the secret file. Returns whether it has changed.
     pub(super) fn write_secret(&self, installed: &mut Installed) -> anyhow::Result<bool> {
-        let Some((file, keyring)) = &self.secret else {
+        let Some((path, keyring)) = &self.secret else {
             return Ok(false);
         };
-        // A file with the right keys keeps its text, so that another spelling causes no reload.
-        let text = match fs::read_to_string(file) {
-            Ok(text) if parse_keyring(&text) == Ok(*keyring) => text,
-            _ => format_keys(keyring.keys()),
+        // A file with the right keys keeps its bytes, so that another spelling causes no reload.
+        let content = match file::read(path, secret::FILE_LIMIT) {
+            Ok(text) if parse_keyring(&text) == Ok(*keyring) => fs::read(path)?,
+            _ => format_keys(keyring.keys()).into_bytes(),
         };
-        installed.put(file, text.as_bytes(), 0o600)
+        installed.put(path, &content, 0o600)
     }
 
     /// Writes the config file. Returns whether it has changed.
@@ -228,7 +229,12 @@ impl Plan {
         installed: &mut Installed,
     ) -> anyhow::Result<bool> {
         let text = self.changes.edit(&self.before)?;
-        installed.put(&host.path, text.as_bytes(), 0o644)
+        // Nor is another encoding a reason for a restart.
+        let content = match file::read(&host.path, config_file::LIMIT) {
+            Ok(found) if found == text => fs::read(&host.path)?,
+            _ => text.into_bytes(),
+        };
+        installed.put(&host.path, &content, 0o644)
     }
 }
 
@@ -284,7 +290,7 @@ fn given_secret(file: Option<Vec<String>>) -> anyhow::Result<Option<Keyring>> {
     let secret = match file.as_deref() {
         Some([path]) if path == NONE => Some(NONE.to_owned()),
         Some([path]) => Some(
-            fs::read_to_string(path)
+            file::read(Path::new(path), secret::FILE_LIMIT)
                 .with_context(|| format!("cannot read the secret file {path}"))?,
         ),
         _ => std::env::var("WEFT_SECRET").ok(),

@@ -5,8 +5,9 @@ use std::ffi::OsString;
 use std::path::Path;
 
 use anyhow::Context as _;
-use clap::{ArgAction, ArgMatches, parser::ValueSource};
-use toml::de::DeTable;
+use clap::{ArgMatches, parser::ValueSource};
+use toml_edit::{Decor, DocumentMut, Item, Key, Value};
+use weft_program::flags;
 
 use crate::config_file::{self, ConfigFile};
 
@@ -34,13 +35,11 @@ impl Settings {
         let (_, matches) = matches.subcommand().context("the command is missing")?;
         for (key, arg) in config_file::keys() {
             let id = arg.get_id().as_str();
-            if matches
-                .value_source(id)
-                .is_none_or(|source| source == ValueSource::DefaultValue)
-            {
+            let is_typed = matches.value_source(id) > Some(ValueSource::DefaultValue);
+            if !is_typed && !flags::has_variable(&arg) {
                 continue;
             }
-            if matches!(arg.get_action(), ArgAction::SetTrue) {
+            if config_file::is_switch(&arg) {
                 self.set(&key, matches.get_flag(id).to_string());
                 continue;
             }
@@ -48,7 +47,7 @@ impl Settings {
                 .get_raw(id)
                 .into_iter()
                 .flatten()
-                .map(|word| word.to_str().map(str::to_owned))
+                .map(|word| Some(word.to_str()?.trim().to_owned()))
                 .collect::<Option<_>>()
                 .with_context(|| format!("--{key} is not valid UTF-8"))?;
             self.set_list(&key, words);
@@ -92,13 +91,8 @@ impl Settings {
 
     /// Keeps the settings that differ from `file`, or from the default where that has none.
     pub(super) fn changes_to(mut self, file: &ConfigFile) -> Self {
-        let keys = config_file::keys();
         self.0.retain(|key, words| {
-            let found = file
-                .get(key)
-                .map(|found| found.join(","))
-                .or_else(|| default_value(keys.get(key)?));
-            found != Some(words.join(","))
+            !config_file::is_same(key, words, file.get(key).unwrap_or_default())
         });
         self
     }
@@ -106,57 +100,38 @@ impl Settings {
     /// Returns the text of a config file with these settings. Only their values change; new keys
     /// are appended.
     pub(super) fn edit(&self, text: &str) -> anyhow::Result<String> {
-        let mut text = text.to_owned();
-        let mut added = String::new();
-        for (key, words) in self.iter() {
-            // Each replacement shifts the spans after it, so the text is parsed anew.
-            let span = {
-                let table = DeTable::parse(&text).context("the config file is not valid TOML")?;
-                table
-                    .get_ref()
-                    .iter()
-                    .find(|(name, _)| name.get_ref() == key)
-                    .map(|(_, value)| value.span())
-            };
-            match span {
-                Some(span) => text.replace_range(span, &value(key, words)),
-                None => added.push_str(&format!("{key} = {}\n", value(key, words))),
-            }
+        if self.0.is_empty() {
+            return Ok(text.to_owned());
         }
-        Ok(if added.is_empty() {
-            text
-        } else {
-            format!("{text}\n{added}")
-        })
+        let mut file: DocumentMut = text.parse().context("the config file is not valid TOML")?;
+        for (key, words) in self.iter() {
+            let mut new = value(key, words);
+            if let Some(old) = file.get_mut(key).and_then(Item::as_value_mut) {
+                new.decor_mut().clone_from(old.decor());
+                *old = new;
+                continue;
+            }
+            // The comments at the end of the file stay above the new line.
+            let comments = file.trailing().as_str().unwrap_or_default().lines();
+            let above = String::from_iter(comments.flat_map(|line| [line, "\n"]));
+            file.set_trailing("");
+            let key = Key::new(key).with_leaf_decor(Decor::new(above, " "));
+            file.insert_formatted(&key, new.into());
+        }
+        Ok(file.to_string())
     }
-}
-
-fn default_value(arg: &clap::Arg) -> Option<String> {
-    if matches!(arg.get_action(), ArgAction::SetTrue) {
-        return Some("false".to_owned());
-    }
-    let value = arg.get_default_values().first()?;
-    Some(value.to_string_lossy().into_owned())
 }
 
 /// Spells the value of a setting in TOML.
-fn value(key: &str, words: &[String]) -> String {
-    // A JSON string is also a TOML string.
-    let quoted = |word: &String| serde_json::Value::from(word.as_str()).to_string();
-    // A word such as `007` is no TOML number, and stays a string.
-    let is_bare = |word: &str| {
-        word.parse::<bool>().is_ok()
-            || word
-                .parse::<u32>()
-                .is_ok_and(|number| number.to_string() == word)
-    };
+fn value(key: &str, words: &[String]) -> Value {
     match words {
-        [word] if is_bare(word) => word.clone(),
-        [word] if !LISTS.contains(&key) => quoted(word),
-        _ => format!(
-            "[{}]",
-            words.iter().map(quoted).collect::<Vec<_>>().join(", ")
-        ),
+        [word] if !LISTS.contains(&key) => match (word.parse::<bool>(), word.parse::<i64>()) {
+            (Ok(is_on), _) => is_on.into(),
+            // A word such as `007` is no TOML number, and stays a string.
+            (_, Ok(number)) if number.to_string() == *word => number.into(),
+            _ => word.into(),
+        },
+        _ => words.iter().collect(),
     }
 }
 
@@ -176,7 +151,7 @@ pub(super) mod tests {
         let settings = given(
             "--gateway --port 7000 --nickname 007 --trusted-subnets 10.0.0.0/8,fd00::/64 host2",
         );
-        let text = "\ngateway = true\nnickname = \"007\"\npeers = [\"host2\"]\nport = 7000\n\
+        let text = "gateway = true\nnickname = \"007\"\npeers = [\"host2\"]\nport = 7000\n\
                     trusted-subnets = [\"10.0.0.0/8\", \"fd00::/64\"]\n";
         assert_eq!(settings.edit("").unwrap(), text);
         assert_eq!(
@@ -202,6 +177,11 @@ pub(super) mod tests {
         let file = ConfigFile::parse("mtu = 1400\nport = 7000", Reader::Router).unwrap();
         let flags = given("--mtu 1400 --port 6783 --site default --vni 9");
         assert_eq!(flags.changes_to(&file), given("--port 6783 --vni 9"));
+
+        let text = "ipv6-prefix = 'fd00:32::/96'\nremove-after = '90m'\npeers = ['a:6783']";
+        let file = ConfigFile::parse(text, Reader::Router).unwrap();
+        let flags = "--ipv6-prefix FD00:32::/96 --remove-after 1h30m --state-dir /var/lib/weft/ A";
+        assert_eq!(given(flags).changes_to(&file), Settings::default());
     }
 
     #[test]
@@ -218,5 +198,7 @@ pub(super) mod tests {
              gateway = true\n";
         assert_eq!(given("--mtu 1300 --gateway c").edit(before).unwrap(), after);
         assert_eq!(given("").edit(before).unwrap(), before);
+        let edited = given("--mtu 1300 --vni 9").edit("# a\r\n\r\n# b").unwrap();
+        assert_eq!(edited, "# a\n\n# b\nmtu = 1300\nvni = 9\n");
     }
 }

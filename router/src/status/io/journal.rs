@@ -1,9 +1,8 @@
-//! Writes the log to stderr, and keeps the latest lines for `weft report`.
+//! Keeps the latest lines of the log for `weft report`.
 //!
 //! The log buffer is process-wide, like the `tracing` subscriber.
 
 use std::collections::VecDeque;
-use std::io::{self, Write};
 use std::sync::Mutex;
 
 /// The number of log lines kept for `weft report`. They take at most about 400 kB.
@@ -14,25 +13,8 @@ const MAX_LENGTH: usize = 1024;
 
 static LINES: Mutex<VecDeque<String>> = Mutex::new(VecDeque::new());
 
-/// Writes to stderr and keeps a copy without colours.
-#[derive(Clone, Copy, Debug)]
-pub struct Journal;
-
-impl Write for Journal {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        // The subscriber writes one whole line per call.
-        keep(&String::from_utf8_lossy(bytes));
-        // The router outlives a closed terminal or pipe. `weft report` still has the line.
-        let _ = weft_api::journal::Stderr.write_all(bytes);
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        io::stderr().flush()
-    }
-}
-
-fn keep(line: &str) {
+/// Keeps a copy of a line, without colours.
+pub fn keep(line: &str) {
     let plain = anstream::adapter::strip_str(line).to_string();
     let line = plain.trim_end().chars().take(MAX_LENGTH).collect();
     if let Ok(mut lines) = LINES.lock() {
