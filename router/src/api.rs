@@ -70,6 +70,7 @@ impl Call {
             self.request,
             Request::Attach(_)
                 | Request::CniAdd(_)
+                | Request::DockerAttach(_)
                 | Request::CniLease(_)
                 | Request::IpamAllocate { .. }
                 | Request::IpamClaim { .. }
@@ -86,6 +87,9 @@ impl Call {
                 },
                 Request::Attach(attach),
             ) => *netns == attach.netns || *netns_inode == Some(attach.netns_inode),
+            (Request::Detach { id, netns, .. }, Request::DockerAttach(attach)) => {
+                id.as_ref() == Some(&attach.id) || *netns == attach.netns()
+            }
             (Request::CniDel(name), Request::CniAdd(add)) => *name == add.name,
             (Request::CniRelease(name), Request::CniLease(lease)) => *name == lease.name,
             (

@@ -327,6 +327,10 @@ impl Node {
                 let request = AttachRequest::container(attach, &self.local.settings)?;
                 self.begin_attach(call, request, now)
             }
+            Request::DockerAttach(attach) => {
+                let request = AttachRequest::docker(attach, &self.local.settings)?;
+                self.begin_attach(call, request, now)
+            }
             Request::CniAdd(add) => {
                 let request = AttachRequest::pod(add, self.mtu().into(), &self.local.settings)?;
                 self.begin_attach(call, request, now)

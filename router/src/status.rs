@@ -113,7 +113,7 @@ impl Overview<'_> {
     }
 
     /// Whether the DNS server is enabled and has not failed. It starts once the bridge is set up.
-    fn answers_names(&self) -> bool {
+    pub(crate) fn answers_names(&self) -> bool {
         self.settings.kernel.dns && !matches!(self.observed.name_server, Some(Err(_)))
     }
 

@@ -20,8 +20,8 @@ use ipnet::IpNet;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use weft_api::{
-    ApiError, CniAdd, CniAttached, CniName, DNS_ADDRESS, DOCKER_NETNS, ErrorCode, Request,
-    Response, Status, StoppedContainer,
+    ApiError, DNS_ADDRESS, DOCKER_NETNS, DockerAttach, DockerHost, ErrorCode, Request, Response,
+    StoppedContainer,
 };
 
 use crate::messages::{
@@ -34,9 +34,6 @@ use crate::sandboxes::Sandboxes;
 /// The name of the address space of Weft's IPAM driver. The network driver rejects pools from any
 /// other address space.
 const ADDRESS_SPACE: &str = "weft";
-
-/// The name of the container's interface until Docker renames it.
-const INTERFACE: &str = "eth0";
 
 const DNS_PORT: u16 = 53;
 
@@ -65,9 +62,13 @@ pub(crate) trait System {
     fn send(&self, request: &Request, timeout: Duration) -> Result<Response, ApiError>;
 
     /// Creates a veth pair between the router's bridge and an interface `name` in the host's
-    /// namespace.
-    fn connect(&self, add: &CniAdd, name: &str, timeout: Duration)
-    -> Result<CniAttached, ApiError>;
+    /// namespace. Returns the interface's addresses.
+    fn connect(
+        &self,
+        attach: &DockerAttach,
+        name: &str,
+        timeout: Duration,
+    ) -> Result<Vec<IpNet>, ApiError>;
 
     /// Returns those of these containers that Docker is starting.
     fn starting(&self, stopped: Vec<StoppedContainer>) -> Vec<StoppedContainer>;
@@ -137,9 +138,7 @@ fn request_pool(request: &RequestPool, system: &impl System) -> Answer {
             "remove --ipam-opt {key} (in a Compose file: ipam.options): Weft's IPAM has no options"
         ));
     }
-    let status = status(system, COMMAND_TIMEOUT)?;
-    let range = status
-        .ipam
+    let range = docker_host(system, COMMAND_TIMEOUT)?
         .range
         .ok_or("IPAM is disabled on this router (--range none)")?;
     let pool = Pool::new(&request.subnet, &request.ip_range, range)?;
@@ -303,47 +302,18 @@ fn create_network(request: &CreateNetwork) -> Answer {
 
 fn create_endpoint(request: &CreateEndpoint, system: &impl System) -> Answer {
     let id = attachment_id(&request.interface.mac);
-    let netns = netns(&request.endpoint);
-    let attachments = status(system, START_TIMEOUT)?.attachments;
-    if attachments
-        .iter()
-        .any(|other| other.id == id && other.netns != netns)
-    {
-        return Err(format!(
-            "another container on this host has the MAC address {}",
-            request.interface.mac
-        ));
-    }
-
-    let add = CniAdd {
-        name: CniName {
-            container: id.clone(),
-            ifname: INTERFACE.to_owned(),
-        },
-        network: "docker".to_owned(),
-        netns,
-        bridge: None,
-        mtu: None,
+    let attach = DockerAttach {
+        id: id.clone(),
+        endpoint: short(&request.endpoint).to_owned(),
         mac: Some(request.interface.mac.clone()),
-        hairpin: true,
-        ports: Vec::new(),
-        addresses: vec![request.interface.address.clone()],
-        subnet: None,
-        gateway: None,
-        // Docker adds the routes itself, after `Join`.
-        routes: Some(Vec::new()),
-        ip_masq: false,
+        address: Some(request.interface.address.clone()),
         timeout_ms: ADDRESS_TIMEOUT_MS,
-        pod: None,
-        pod_uid: None,
-        names: Vec::new(),
     };
-    match system.connect(&add, &host_ifname(&request.endpoint), START_TIMEOUT) {
-        Ok(attached) => {
+    match system.connect(&attach, &host_ifname(&request.endpoint), START_TIMEOUT) {
+        Ok(addresses) => {
             // Docker already knows the IPv4 address. Report only the IPv6 address, which the router
             // derives from the IPv4 address if an IPv6 prefix is configured.
-            let ipv6 = attached
-                .addresses
+            let ipv6 = addresses
                 .iter()
                 .find(|address| address.addr().is_ipv6())
                 .map(ToString::to_string);
@@ -368,7 +338,7 @@ fn create_endpoint(request: &CreateEndpoint, system: &impl System) -> Answer {
 /// routes to add.
 fn join(request: &Endpoint, system: &impl System) -> Answer {
     // Docker would fail to bind the port, and say only that it is in use.
-    if request.publishes_everywhere(DNS_PORT) && status(system, START_TIMEOUT)?.dns.is_some() {
+    if request.publishes_everywhere(DNS_PORT) && docker_host(system, START_TIMEOUT)?.has_dns {
         return Err(format!(
             "publish port {DNS_PORT} on one address of the host, as in -p \
              ADDRESS:{DNS_PORT}:{DNS_PORT}/udp: Weft's DNS server has that port on {DNS_ADDRESS}"
@@ -416,11 +386,12 @@ fn detach(endpoint: &str, system: &impl System) -> Result<Response, ApiError> {
     system.send(&request, COMMAND_TIMEOUT)
 }
 
-fn status(system: &impl System, timeout: Duration) -> Result<Status, String> {
-    let Response::Status(status) = system.send(&Request::Status, timeout).map_err(message)? else {
-        return Err(unexpected());
-    };
-    Ok(*status)
+fn docker_host(system: &impl System, timeout: Duration) -> Result<DockerHost, String> {
+    match system.send(&Request::DockerHost, timeout) {
+        Ok(Response::DockerHost(host)) => Ok(host),
+        Ok(_) => Err(unexpected()),
+        Err(error) => Err(message(error)),
+    }
 }
 
 /// Returns the ID under which the router stores an attachment and its address lease. The ID is

@@ -81,8 +81,12 @@ pub enum Response {
     PeerName(String),
     /// The result of a CNI `ADD`.
     CniAttached(Box<CniAttached>),
-    /// Those ids in a heartbeat's `with_host_resolver` whose DNS queries a policy restricts. The
-    /// Docker plugin redirects their queries, which Docker would otherwise forward itself.
+    /// What the Docker plugin needs to know of the router.
+    DockerHost(crate::DockerHost),
+    /// Some of this host's attachments.
+    Attachments(Vec<crate::Attachment>),
+    /// Those ids in a heartbeat's `with_host_resolver` and `redirected` whose DNS queries a policy
+    /// restricts. The Docker plugin keeps their queries from Docker, which would forward them.
     RestrictedDns(std::collections::BTreeSet<String>),
     /// See [`DockerHeartbeat::namespaces`](crate::DockerHeartbeat::namespaces).
     DockerNamespaces(std::collections::BTreeMap<String, Vec<std::path::PathBuf>>),

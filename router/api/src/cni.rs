@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use crate::Request;
+use crate::{Request, Runtime};
 
 /// Identifies a pod interface by container ID and interface name, which together are unique on a
 /// host.
@@ -36,6 +36,9 @@ pub struct CniAdd {
     pub name: CniName,
     /// The CNI network name. A CNI `GC` affects only the interfaces of one network.
     pub network: String,
+    /// The runtime, [unless `network` implies it](Runtime::unless_implied_by).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub runtime: Option<Runtime>,
     /// The path of the namespace, only for logs and status; the router uses the descriptor.
     pub netns: String,
     /// The bridge named in the CNI config. The router rejects the request if its own bridge has

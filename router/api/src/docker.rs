@@ -1,4 +1,4 @@
-//! What `weft-docker` tells the router about itself, for `weft status` and `weft doctor`.
+//! What `weft-docker` asks of the router, and what it reports for `weft status` and `weft doctor`.
 //!
 //! An *attachment* is the router's record of one container interface on the overlay.
 
@@ -10,6 +10,74 @@ use std::time::Duration;
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
+/// The prefix of [`Attachment::netns`](crate::Attachment::netns) for Docker containers. The ID of
+/// Docker's endpoint follows it.
+pub const DOCKER_NETNS: &str = "docker/";
+
+/// The parameters for attaching an endpoint of Docker: one container's connection to one network.
+/// The container's names follow after it has started, because Docker does not reveal them before.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DockerAttach {
+    /// The id of the attachment, and of its address lease.
+    pub id: String,
+    /// Docker's ID of the endpoint, in its short form.
+    pub endpoint: String,
+    /// The MAC address; by default it is derived from the IP address.
+    pub mac: Option<String>,
+    /// The IPv4 address with its prefix length; by default the router allocates one.
+    pub address: Option<String>,
+    /// How long to wait for the address, in milliseconds.
+    pub timeout_ms: u64,
+}
+
+impl DockerAttach {
+    /// The name of the new interface in the namespace that the request comes with.
+    pub const INTERFACE: &str = "eth0";
+
+    /// Returns a request that leaves the addresses to the router.
+    pub fn new(id: &str, endpoint: &str) -> Self {
+        Self {
+            id: id.to_owned(),
+            endpoint: endpoint.to_owned(),
+            mac: None,
+            address: None,
+            timeout_ms: 10_000,
+        }
+    }
+
+    /// Returns what the attachment shows in place of a namespace's path.
+    pub fn netns(&self) -> String {
+        format!("{DOCKER_NETNS}{}", self.endpoint)
+    }
+}
+
+/// What the plugin needs to know of the router, and what the router has saved for it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DockerHost {
+    /// The address range; `None` if IPAM is disabled.
+    pub range: Option<Ipv4Net>,
+    /// Whether the router's DNS server is enabled and has not failed.
+    pub has_dns: bool,
+    /// The last [`DockerHeartbeat::saved_networks`].
+    pub networks: BTreeMap<String, DockerNetwork>,
+    /// The containers that have stopped most recently.
+    pub stopped: Vec<StoppedContainer>,
+}
+
+/// A Weft network of Docker. The router saves it, because Docker's API does not answer while Docker
+/// starts its containers after a reboot.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DockerNetwork {
+    /// Its name, as in [`Registration::network`](crate::Registration::network).
+    pub name: String,
+    /// Whether it takes connections only from its own containers.
+    pub is_private: bool,
+    /// The ID of its address pool, once a container has had an address from it.
+    pub pool: Option<String>,
+}
+
 /// The message by which the router knows that the Docker plugin is running.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DockerHeartbeat {
@@ -17,8 +85,14 @@ pub struct DockerHeartbeat {
     pub has_networks: Option<bool>,
     /// Why the plugin cannot use Docker's API.
     pub error: Option<String>,
-    /// The ids of the attachments whose containers were not given the router's DNS server.
+    /// The Weft networks of this host, by their short IDs; `None` until Docker has listed them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub saved_networks: Option<BTreeMap<String, DockerNetwork>>,
+    /// The ids of the attachments whose containers do not query the router's DNS server.
     pub without_dns: BTreeSet<String>,
+    /// The ids of the attachments whose containers query it instead of Docker's resolver.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub redirected: BTreeSet<String>,
     /// The ids of the attachments whose containers were given no DNS server, so that Docker may
     /// forward their queries from the host. The response is
     /// [`Response::RestrictedDns`](crate::Response::RestrictedDns).

@@ -56,6 +56,7 @@ mod policy;
 mod reach;
 mod report;
 mod request;
+mod runtime;
 mod settings;
 mod sibling;
 mod status;
@@ -68,7 +69,10 @@ pub use cni::{
     CniAdd, CniAttached, CniLease, CniName, CniRoute, LOOPBACK_SIGNATURE, PendingOperation,
     PodName, install_error_file, pending_directory,
 };
-pub use docker::{DockerContainer, DockerHeartbeat, IgnoredOption, StoppedContainer};
+pub use docker::{
+    DOCKER_NETNS, DockerAttach, DockerContainer, DockerHeartbeat, DockerHost, DockerNetwork,
+    IgnoredOption, StoppedContainer,
+};
 pub use entries::{EntryState, ListedEntry};
 pub use error::{ApiError, ErrorCode};
 pub use lan::{
@@ -79,9 +83,9 @@ pub use membership::{
     Founded, IssuedToken, JoinedHost, ListedToken, RemovedPeer, Role, Sensitive, TokenState,
 };
 pub use names::{
-    DNS_ADDRESS, DNS_DOMAIN, DOCKER_NETNS, NAMES_LIMIT, PODMAN_NETWORK, Registration, RuntimeNames,
-    best_name_first, container_name, default_name, dns_name, full_name, is_short_id, network_name,
-    parse_full_name, project_namespace, split_name,
+    DNS_ADDRESS, DNS_DOMAIN, NAMES_LIMIT, Registration, RuntimeNames, best_name_first,
+    container_name, default_name, dns_name, full_name, is_short_id, network_name, parse_full_name,
+    project_namespace, split_name,
 };
 pub use netns::{Descriptors, Namespace, NetnsError};
 pub use policy::{
@@ -90,6 +94,7 @@ pub use policy::{
 pub use reach::{Endpoint, OutOfRotation, Pong};
 pub use report::{CallTimes, Counter, Metrics, Report};
 pub use request::{Attach, Request, attachment_id};
+pub use runtime::{DOCKER_NETWORK, PODMAN_NETWORK, Runtime};
 pub use settings::LaunchSettings;
 pub use sibling::sibling_program;
 pub use status::{

@@ -11,17 +11,10 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 pub use weft_policy::DNS_ADDRESS;
 
-use crate::{Attachment, Health};
+use crate::{Attachment, DOCKER_NETNS, Health};
 
 /// The domain of the containers' names: the container `web` is `web.weft.internal`.
 pub const DNS_DOMAIN: &str = "weft.internal";
-
-/// The prefix of [`Attachment::netns`] for Docker containers. Their DNS names become known
-/// only shortly after they start.
-pub const DOCKER_NETNS: &str = "docker/";
-
-/// The [`CniAdd::network`](crate::CniAdd::network) of all containers that netavark attaches.
-pub const PODMAN_NETWORK: &str = "podman";
 
 /// The longest label of a domain name, in bytes (RFC 1035).
 const LABEL_LIMIT: usize = 63;

@@ -12,8 +12,9 @@ use serde::{Deserialize, Deserializer, Serialize};
 use weft_policy::ContainerLabels;
 
 use crate::{
-    ApiError, Attachment, CniAdd, CniLease, CniName, Descriptors, DockerHeartbeat, Namespace,
-    PodAddresses, PolicyUpdate, Problem, Registration, Sensitive, SentPolicies, ServiceAddress,
+    ApiError, Attachment, CniAdd, CniLease, CniName, Descriptors, DockerAttach, DockerHeartbeat,
+    Namespace, PodAddresses, PolicyUpdate, Problem, Registration, Sensitive, SentPolicies,
+    ServiceAddress,
 };
 
 /// Longest timeout of any request, in milliseconds: one hour.
@@ -179,6 +180,15 @@ pub enum Request {
         /// The complete new registration.
         registration: Registration,
     },
+    /// Connect an endpoint of Docker; sent over the attach socket with descriptors. Answered with
+    /// `Response::Addresses`.
+    DockerAttach(DockerAttach),
+    /// What `weft-docker` needs to know of the router; answered with `Response::DockerHost`.
+    #[serde(deserialize_with = "no_fields")]
+    DockerHost,
+    /// The attachments of Docker's containers; answered with `Response::Attachments`.
+    #[serde(deserialize_with = "no_fields")]
+    DockerAttachments,
     /// Report that `weft-docker` is running. Answered with `Response::RestrictedDns`.
     DockerHeartbeat(DockerHeartbeat),
     /// The network namespaces of the Docker containers; answered with `Response::DockerNamespaces`.
@@ -478,6 +488,14 @@ impl Request {
         serde_json::from_slice(json).map_err(ApiError::undecodable)
     }
 
+    /// Whether the request attaches a namespace, and so belongs on the attach socket.
+    pub fn needs_descriptors(&self) -> bool {
+        matches!(
+            self,
+            Self::Attach(_) | Self::CniAdd(_) | Self::DockerAttach(_)
+        )
+    }
+
     /// Returns the router's timeout for this request. The client's timeout is slightly longer.
     #[expect(
         clippy::wildcard_enum_match_arm,
@@ -486,6 +504,7 @@ impl Request {
     pub fn timeout(&self) -> Duration {
         let milliseconds = match self {
             Self::Attach(Attach { timeout_ms, .. })
+            | Self::DockerAttach(DockerAttach { timeout_ms, .. })
             | Self::IpamAllocate { timeout_ms, .. }
             | Self::IpamClaim { timeout_ms, .. }
             | Self::CniLease(CniLease { timeout_ms, .. })

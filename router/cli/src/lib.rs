@@ -157,6 +157,8 @@ impl Context<'_> {
             | Response::PeerName(_)
             | Response::DockerNamespaces(_)
             | Response::DockerPorts(_)
+            | Response::DockerHost(_)
+            | Response::Attachments(_)
             | Response::Stopped(_)
             | Response::RestrictedDns(_)
             | Response::CniAttached(_) => Err(CliError::Unexpected),

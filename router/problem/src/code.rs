@@ -238,11 +238,11 @@ codes! {
     PublishedPortMissed = "published-port-missed" [doctor],
     /// Docker has accepted an option of a container that does not work on a Weft network.
     DockerOptionIgnored = "docker-option-ignored" [],
-    /// Docker containers were started without the router's DNS server. That is harmless if
-    /// `daemon.json` sets it.
-    DockerWithoutDns = "docker-without-dns" [doctor],
-    /// Docker has an internal Weft network, and is too old to forward the first DNS queries of its
-    /// containers. A program that resolves a name of another host only at its start fails.
+    /// Docker containers keep Docker's resolver, and lack the router's DNS server. They do not
+    /// resolve the containers of other hosts.
+    DockerWithoutDns = "docker-without-dns" [],
+    /// A container on an internal Weft network keeps Docker's resolver, and Docker is too old to
+    /// forward its queries. It does not resolve the containers of other hosts.
     DockerDnsLate = "docker-dns-late" [],
     /// Docker has accepted a name, alias or host name that is not a DNS name, so other hosts cannot
     /// resolve it.

@@ -199,6 +199,9 @@ pub struct Pod {
     pub hairpin: bool,
     #[prost(message, repeated, tag = "5")]
     pub ports: Vec<PublishedPort>,
+    /// 0 is CNI, 1 Docker and 2 Podman. Without it, the name of the network says which.
+    #[prost(uint32, optional, tag = "6")]
+    pub runtime: Option<u32>,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]

@@ -197,6 +197,18 @@ pub struct HostState {
     pub is_hidden: bool,
     #[prost(bytes, repeated, tag = "55")]
     pub outdated: Vec<Vec<u8>>,
+    #[prost(btree_map = "string, message", tag = "60")]
+    pub docker_networks: BTreeMap<String, DockerNetwork>,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct DockerNetwork {
+    #[prost(string, tag = "1")]
+    pub name: String,
+    #[prost(bool, tag = "2")]
+    pub is_private: bool,
+    #[prost(string, optional, tag = "3")]
+    pub pool: Option<String>,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]

@@ -13,8 +13,8 @@ use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
 use weft_api::{
-    AttachmentState, CniName, Command, ContainerLabels, DOCKER_NETNS, PODMAN_NETWORK, PodName,
-    Registration, best_name_first, split_name,
+    AttachmentState, CniName, Command, ContainerLabels, PodName, Registration, Runtime,
+    best_name_first, split_name,
 };
 use weft_fastpath::nat::PublishedPort;
 use weft_fastpath::{AttachedLink, ContainerPort, MacAddr, PortId};
@@ -113,13 +113,15 @@ pub struct Attachment {
     /// The container's addresses that another host has been using for longer. If there are any, the
     /// bridge port is kept down.
     pub conflicts: Vec<Ipv4Addr>,
-    /// The CNI options; `None` unless a CNI runtime, Docker or Podman attached the container.
+    /// The runtime's options; `None` if `weft attach` has attached the container.
     pub pod: Option<Pod>,
 }
 
-/// The CNI options of a pod that persist across a router restart.
+/// The runtime's options for a pod or container that persist across a router restart.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pod {
+    /// What has attached it.
+    pub runtime: Runtime,
     /// The name of the pod's CNI network.
     pub network: String,
     /// The pod's Kubernetes namespace and name.
@@ -198,10 +200,14 @@ impl Attachment {
             || link.leased_at > Some(self.since.0)
     }
 
-    /// Whether a CNI runtime has attached it. The Docker and Podman plugins also send CNI ADD, so
-    /// `pod` alone does not tell.
+    /// Returns the runtime that has attached the container, if one has.
+    fn runtime(&self) -> Option<Runtime> {
+        self.pod.as_ref().map(|pod| pod.runtime)
+    }
+
+    /// Whether a CNI runtime has attached it.
     pub(crate) fn is_of_cni(&self) -> bool {
-        self.pod.is_some() && !self.is_docker() && !self.is_podman()
+        self.runtime() == Some(Runtime::Cni)
     }
 
     /// Whether anti-spoofing is on, and the container has a single IPv4 address and a MAC derived
@@ -222,7 +228,7 @@ impl Attachment {
     /// if a runtime made it, or if the path of the namespace is unknown.
     pub(crate) fn attach_command(&self, settings: &Settings) -> Option<Command> {
         let Self { key, netns, .. } = self;
-        if !netns.starts_with('/') || self.pod.is_some() || self.is_docker() {
+        if !netns.starts_with('/') || self.pod.is_some() {
             return None;
         }
 
@@ -265,14 +271,12 @@ impl Attachment {
 
     /// Whether Docker has attached the container.
     pub(crate) fn is_docker(&self) -> bool {
-        self.netns.starts_with(DOCKER_NETNS)
+        self.runtime() == Some(Runtime::Docker)
     }
 
     /// Whether Podman has attached the container, through netavark.
     pub(crate) fn is_podman(&self) -> bool {
-        self.pod
-            .as_ref()
-            .is_some_and(|pod| pod.network == PODMAN_NETWORK)
+        self.runtime() == Some(Runtime::Podman)
     }
 
     /// Whether the container was found running after the state was lost, and its names have not

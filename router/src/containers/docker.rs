@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 
 use ipnet::Ipv4Net;
 use weft_api::{
-    Code, DNS_ADDRESS, DockerHeartbeat, Finding, Host, Installation, Problem, Registration, Remedy,
+    Code, DNS_ADDRESS, DockerHeartbeat, DockerHost, Finding, Host, Installation, Problem,
+    Registration, Remedy, Response,
 };
 
 use super::Containers;
@@ -27,6 +28,24 @@ const DIFFERENCE_TIMEOUT: Duration = DockerHeartbeat::INTERVAL.saturating_mul(5)
 const NAMED: usize = 5;
 
 const PLUGIN: &str = "weft-docker";
+
+impl Containers {
+    /// Answers `Request::DockerHost`.
+    pub(crate) fn docker_host(&self, has_dns: bool) -> Response {
+        Response::DockerHost(DockerHost {
+            range: self.settings.range,
+            has_dns,
+            networks: self.host.docker_networks.clone(),
+            stopped: self.host.stopped.clone(),
+        })
+    }
+
+    /// Answers `Request::DockerAttachments`.
+    pub(crate) fn docker_attachments(&self) -> Response {
+        let of_docker = self.iter().filter(|one| one.is_docker());
+        Response::Attachments(of_docker.map(|one| one.shown(&self.settings)).collect())
+    }
+}
 
 /// What the router knows about the Docker plugin.
 #[derive(Debug)]
@@ -57,6 +76,9 @@ impl DockerPlugin {
     ) {
         if let Some(has_networks) = heartbeat.has_networks {
             containers.edit_host(|host| host.has_docker_networks = has_networks);
+        }
+        if let Some(networks) = &heartbeat.saved_networks {
+            containers.edit_host(|host| host.docker_networks.clone_from(networks));
         }
         let first_seen = |problem: Problem| {
             let known = self.differences.iter().find(|(known, _)| *known == problem);
@@ -96,6 +118,12 @@ impl DockerPlugin {
             .as_ref()
             .map(|last| last.with_host_resolver.clone())
             .unwrap_or_default()
+    }
+
+    /// Whether the DNS queries of this attachment go to the router instead of Docker's resolver.
+    pub(super) fn redirects(&self, id: &str) -> bool {
+        let last = self.last.as_ref();
+        last.is_some_and(|last| last.redirected.contains(id))
     }
 
     /// Returns the paths of each container's network namespace, by the id of its attachment.
@@ -154,7 +182,7 @@ impl DockerPlugin {
     }
 
     /// Reports the containers with options that do not work, with names that DNS cannot serve, or
-    /// with a static address that may be allocated, and the networks whose first DNS queries fail.
+    /// with a static address that may be allocated, and the networks whose DNS queries fail.
     pub(crate) fn container_problems(&self, containers: &Containers) -> Vec<Problem> {
         let Some(last) = &self.last else {
             return Vec::new();
@@ -199,12 +227,14 @@ impl DockerPlugin {
             Code::DockerWithoutDns,
             names.join(", "),
             format!(
-                "{}{more} cannot resolve the names of containers on other hosts",
+                "{}{more} cannot resolve the names of containers on other hosts: a container keeps \
+                 Docker's resolver if it has a network of another driver, a link alias or its own \
+                 DNS server",
                 named.join(", ")
             ),
             format!(
-                "unless Docker's daemon.json sets that server, recreate them with `--dns \
-                 {DNS_ADDRESS}`, or `dns: {DNS_ADDRESS}` in Compose"
+                "recreate them with `--dns {DNS_ADDRESS}` (in a Compose file: \
+                 `dns: {DNS_ADDRESS}`) as their first DNS server"
             ),
         ))
     }
@@ -239,15 +269,14 @@ fn ignored_options(heartbeat: &DockerHeartbeat, containers: &Containers) -> Vec<
     problems
 }
 
-/// Reports an internal network on which the plugin redirects DNS queries only after a container
-/// has started.
+/// Reports an internal network with a container whose DNS queries Docker does not forward.
 fn late_dns(network: &str) -> Problem {
     let message = format!(
-        "containers on the internal network {network} may not resolve the names of other hosts' \
-         containers as they start, or ever if they have a second network or a link"
+        "a container on the internal network {network} cannot resolve the names of other hosts' \
+         containers: it keeps Docker's resolver, which forwards none of its queries"
     );
-    let remedy = "upgrade Docker to 26.1.3 or later; or create the network without `--internal`, \
-                  and close it with an egress policy";
+    let remedy = "upgrade Docker to 26.1.3 or later; or remove the container's link aliases, its \
+                  other DNS servers, and its networks of other drivers";
     Problem::warning(Code::DockerDnsLate, network, message, remedy)
 }
 

@@ -1,8 +1,9 @@
 //! Finds the names that the resolver of a runtime answers differently from ours.
 //!
-//! A Docker container asks Docker first. If containers on the same host and Docker network have the
-//! name, Docker answers with those, whatever their project or health, and the query never reaches
-//! the router. Podman has a resolver for each of its own networks.
+//! A Docker container asks Docker first, unless the plugin redirects its queries. If containers on
+//! the same host and Docker network have the name, Docker answers with those, whatever their
+//! project or health, and the query never reaches the router. Podman has a resolver for each of
+//! its own networks.
 //!
 //! A Compose *project* is a namespace in Weft's DNS. A client's *scope* is its namespace and its
 //! network, by which the router chooses its answer (`router/dns/src/scope.rs`).
@@ -17,6 +18,7 @@ use weft_dns::{Directory as _, Named, Scope};
 use weft_fastpath::SecondaryInterfaces;
 
 use super::Containers;
+use super::docker::DockerPlugin;
 use super::index::NameIndex;
 
 /// The most problems that `weft status` reports.
@@ -26,20 +28,28 @@ const PODMAN_DEFAULT_BRIDGE: &str = "podman0";
 
 /// Reports the names that Docker resolves to the wrong container, and the aliases that Weft
 /// ignores.
-pub(crate) fn problems(index: &NameIndex, containers: &Containers) -> Vec<Problem> {
+pub(crate) fn problems(
+    index: &NameIndex,
+    containers: &Containers,
+    plugin: &DockerPlugin,
+) -> Vec<Problem> {
     let local = index
         .on(containers.settings.me)
         .filter(|container| container.can_serve);
     let aliases = local.flat_map(|container| foreign_aliases(&container.named, index));
-    let queries = queries(index, containers).into_iter();
+    let queries = queries(index, containers, plugin).into_iter();
     let shadowed =
         queries.filter_map(|query| query.other_project().or_else(|| query.failed_replica()));
     aliases.chain(shadowed).take(REPORT_LIMIT).collect()
 }
 
 /// Reports the names that several projects have, and that Docker answers with the local one.
-pub(crate) fn ambiguous_answers(index: &NameIndex, containers: &Containers) -> Vec<Problem> {
-    queries(index, containers)
+pub(crate) fn ambiguous_answers(
+    index: &NameIndex,
+    containers: &Containers,
+    plugin: &DockerPlugin,
+) -> Vec<Problem> {
+    queries(index, containers, plugin)
         .iter()
         .filter_map(Query::ambiguous)
         .collect()
@@ -90,7 +100,7 @@ fn foreign_aliases(container: &Named, index: &NameIndex) -> impl Iterator<Item =
 
         let message = format!(
             "{} has the alias {alias}, which belongs to the namespace {owner}: Weft ignores it, \
-             but on this host Docker does not",
+             unlike Docker's own resolver",
             shown(container)
         );
         let remedy = format!(
@@ -119,26 +129,30 @@ struct Query<'a> {
     network: &'a str,
     /// The local containers on the network that have the name.
     answer: Vec<&'a Named>,
-    /// The scope of each local container on the network.
-    clients: Rc<[Scope<'a>]>,
+    /// The local containers on the network that ask Docker.
+    clients: Rc<[&'a Named]>,
     index: &'a NameIndex,
 }
 
 /// Returns all names that Docker answers on this host.
-fn queries<'a>(index: &'a NameIndex, containers: &Containers) -> Vec<Query<'a>> {
-    let mut clients: BTreeMap<&str, Vec<Scope<'_>>> = BTreeMap::new();
+fn queries<'a>(
+    index: &'a NameIndex,
+    containers: &Containers,
+    plugin: &DockerPlugin,
+) -> Vec<Query<'a>> {
+    let mut clients: BTreeMap<&str, Vec<&Named>> = BTreeMap::new();
     let mut answers: BTreeMap<(&str, &str), Vec<&Named>> = BTreeMap::new();
     let of_docker = containers.iter().filter(|container| container.is_docker());
-    for container in
-        of_docker.filter_map(|container| index.get(containers.settings.me, container.mac))
-    {
+    for attachment in of_docker {
+        let Some(container) = index.get(containers.settings.me, attachment.mac) else {
+            continue;
+        };
         let Some(network) = container.named.network().filter(|_| container.can_serve) else {
             continue;
         };
-        clients
-            .entry(network)
-            .or_default()
-            .push(container.named.scope());
+        if !plugin.redirects(&attachment.key.id) {
+            clients.entry(network).or_default().push(&container.named);
+        }
         for name in container.named.short_names() {
             answers
                 .entry((network, name))
@@ -151,14 +165,16 @@ fn queries<'a>(index: &'a NameIndex, containers: &Containers) -> Vec<Query<'a>> 
         .into_iter()
         .map(|(network, all)| (network, all.into()))
         .collect();
-    let query = |((network, name), answer)| Query {
-        name,
-        network,
-        answer,
-        clients: Rc::clone(&clients[&network]),
-        index,
+    let query = |((network, name), answer)| {
+        Some(Query {
+            name,
+            network,
+            answer,
+            clients: Rc::clone(clients.get(&network)?),
+            index,
+        })
     };
-    answers.into_iter().map(query).collect()
+    answers.into_iter().filter_map(query).collect()
 }
 
 impl Query<'_> {
@@ -171,10 +187,10 @@ impl Query<'_> {
             .filter_map(Named::namespace)
             .collect();
         let mut scopes = BTreeSet::new();
-        for client in self.clients.iter() {
+        for client in self.clients.iter().map(|client| client.scope()) {
             scopes.insert(Scope {
                 namespace: client.namespace.filter(|own| with_name.contains(own)),
-                ..*client
+                ..client
             });
         }
         // A name of the form `NAME.NAMESPACE` is owned by that namespace, and is left to
@@ -241,7 +257,10 @@ impl Query<'_> {
         };
         let failed = self.answer.iter().copied().find(has_failed)?;
         // `clients` includes the replicas themselves.
-        let has_other_clients = self.clients.len() > self.answer.len();
+        let has_other_clients = self
+            .clients
+            .iter()
+            .any(|client| !self.answer.contains(client));
         if !has_other_clients {
             return None;
         }

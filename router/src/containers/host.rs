@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::Instant;
 
 use ipnet::Ipv4Net;
-use weft_api::{CniLease, StoppedContainer};
+use weft_api::{CniLease, DockerNetwork, StoppedContainer};
 use weft_fastpath::MacAddr;
 use weft_gossip::PeerName;
 use weft_ipam::arbiter::LeaseList;
@@ -47,6 +47,8 @@ pub struct HostState {
     /// Whether Docker had a Weft network when `weft-docker` last reported. The plugin is then
     /// expected after a reboot.
     pub has_docker_networks: bool,
+    /// Docker's Weft networks by their short IDs, as `weft-docker` last reported them.
+    pub docker_networks: BTreeMap<String, DockerNetwork>,
     /// The containers that get their addresses again, in the order in which they stopped.
     pub stopped: Vec<StoppedContainer>,
     /// The cluster's MTU in bytes; `None` until the router is a member of a cluster.

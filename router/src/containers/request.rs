@@ -3,7 +3,10 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::{Ipv4Net, Ipv6Net};
-use weft_api::{ApiError, Attach, CniAdd, CniAttached, CniRoute, PodName, Response};
+use weft_api::{
+    ApiError, Attach, CniAdd, CniAttached, CniRoute, DOCKER_NETWORK, DockerAttach, PodName,
+    Response, Runtime,
+};
 use weft_fastpath::{ContainerLink, ContainerRoute, MacAddr};
 
 use super::arguments::{gateway, optional, route, unicast_mac, with_length_of};
@@ -33,7 +36,7 @@ pub(crate) struct AttachRequest {
     pub(super) mac: Option<MacAddr>,
     /// Whether the containers of this host need access to external networks.
     pub(super) outward: bool,
-    /// Whether the call is a CNI ADD, which the Docker and Podman plugins send too.
+    /// Whether the call is a CNI ADD, which the Podman plugin sends too.
     is_cni: bool,
     /// The routes that the runtime requests, and the gateway for routes that do not specify one.
     routes: Vec<Route>,
@@ -61,6 +64,34 @@ impl AttachRequest {
             default_names: weft_api::default_name(attach.netns.as_ref())
                 .into_iter()
                 .collect(),
+            ..Self::default()
+        })
+    }
+
+    /// Validates the arguments of the Docker plugin. Docker adds the container's routes itself.
+    pub(crate) fn docker(attach: &DockerAttach, settings: &Settings) -> Result<Self, ApiError> {
+        let pod = Pod {
+            runtime: Runtime::Docker,
+            network: DOCKER_NETWORK.to_owned(),
+            name: None,
+            mtu: None,
+            hairpin: true,
+            ports: Vec::new(),
+        };
+        let attachment = Attachment {
+            key: LinkKey {
+                id: attach.id.clone(),
+                ifname: DockerAttach::INTERFACE.to_owned(),
+            },
+            netns: attach.netns(),
+            addresses: addresses(attach.address.as_slice(), settings)?,
+            spoof_check: true,
+            pod: Some(pod),
+            ..Attachment::default()
+        };
+        Ok(Self {
+            attachment,
+            mac: attach.mac.as_deref().map(unicast_mac).transpose()?,
             ..Self::default()
         })
     }
@@ -126,6 +157,13 @@ impl AttachRequest {
                  and attach it again"
             );
             return Err(ApiError::failed(text));
+        }
+        // The id of a Docker endpoint is made from its MAC address, which the user can choose.
+        if again.is_docker() && again.netns != known.netns {
+            return Err(ApiError::failed(format!(
+                "another container on this host has the MAC address {}",
+                known.mac
+            )));
         }
         if !again.addresses.is_empty() && again.addresses != known.addresses {
             return Err(ApiError::failed(format!(
@@ -292,7 +330,9 @@ fn checked_options(add: &CniAdd, largest: u32, settings: &Settings) -> Result<Po
             .iter()
             .all(|part| (1..=NAME_LIMIT).contains(&part.len()))
     };
+    let implied = Runtime::implied_by(&add.network);
     Ok(Pod {
+        runtime: add.runtime.unwrap_or(implied).confirmed_by(&add.netns),
         network: add.network.clone(),
         name: add.pod.clone().filter(is_valid),
         mtu: add.mtu.filter(|mtu| *mtu != largest),

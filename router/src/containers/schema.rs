@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use weft_api::{Health, PodName, Registration};
+use weft_api::{Health, PodName, Registration, Runtime};
 use weft_fastpath::nat::{HostPort, Protocol, PublishedPort};
 use weft_gossip::schema::{Schema, Unreadable};
 use weft_ipam::arbiter::Timestamp;
@@ -144,11 +144,23 @@ impl Schema for Naming {
     }
 }
 
+/// The runtimes with their numbers on the wire.
+const RUNTIMES: [(Runtime, u32); 3] = [
+    (Runtime::Cni, 0),
+    (Runtime::Docker, 1),
+    (Runtime::Podman, 2),
+];
+
 impl Schema for Pod {
     type Wire = wire::Pod;
 
     fn to_wire(&self) -> Self::Wire {
+        let stated = self.runtime.unless_implied_by(&self.network);
+        let runtime = RUNTIMES
+            .into_iter()
+            .find(|(known, _)| Some(*known) == stated);
         Self::Wire {
+            runtime: runtime.map(|(_, number)| number),
             network: self.network.clone(),
             name: self
                 .name
@@ -161,7 +173,11 @@ impl Schema for Pod {
     }
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
+        let stated = RUNTIMES
+            .into_iter()
+            .find(|(_, number)| Some(*number) == wire.runtime);
         Ok(Self {
+            runtime: stated.map_or(Runtime::implied_by(&wire.network), |(runtime, _)| runtime),
             network: wire.network,
             name: wire.name.map(|pod| PodName {
                 namespace: pod.namespace,

@@ -60,7 +60,17 @@ impl Containers {
 
         let id = short_id(ended);
         let all = &mut self.host.stopped;
-        all.retain(|stopped| stopped.address != address && Some(stopped.id.as_str()) != id);
+        // A container has an address on each of its networks.
+        let registration = &ended.registration;
+        let is_of_other_network = |stopped: &StoppedContainer| {
+            let other = stopped.network.as_ref();
+            other != registration.network.as_ref()
+                && other.is_some_and(|other| registration.networks.contains(other))
+        };
+        all.retain(|stopped| {
+            let is_own = Some(stopped.id.as_str()) == id;
+            stopped.address != address && (!is_own || is_of_other_network(stopped))
+        });
         if let Some(id) = id {
             all.push(StoppedContainer {
                 id: id.to_owned(),

@@ -110,7 +110,9 @@ impl Calls<'_> {
                 self.renew_cluster_entries(without, *force)
             }
             Request::KeepClusterEntry { name } => self.keep_cluster_entry(name),
-            Request::Attach(_) | Request::CniAdd(_) => reject("only `Node` can attach a container"),
+            Request::Attach(_) | Request::CniAdd(_) | Request::DockerAttach(_) => {
+                reject("only `Node` can attach a container")
+            }
             Request::Detach {
                 id,
                 netns,
@@ -123,6 +125,11 @@ impl Calls<'_> {
                 image_labels,
             } => self.set_names(id, names, labels, image_labels),
             Request::Register { id, registration } => self.register(id, registration),
+            Request::DockerHost => {
+                let has_dns = self.overview().answers_names();
+                Ok(Now(self.local.containers.docker_host(has_dns)))
+            }
+            Request::DockerAttachments => Ok(Now(self.local.containers.docker_attachments())),
             Request::DockerHeartbeat(heartbeat) => Ok(self.note_docker_plugin(heartbeat)),
             Request::DockerNamespaces => Ok(Now(Response::DockerNamespaces(
                 self.local.docker.namespaces(),
@@ -373,7 +380,7 @@ impl Calls<'_> {
         // The plugin redirects the queries of restricted containers that Docker would forward
         // itself.
         let restricted = &self.local.policies.resolved().restricted_dns;
-        let to_redirect = &heartbeat.with_host_resolver & restricted;
+        let to_redirect = &(&heartbeat.with_host_resolver | &heartbeat.redirected) & restricted;
         Success::Now(Response::RestrictedDns(to_redirect))
     }
 

@@ -31,8 +31,7 @@ impl Overview<'_> {
     pub(crate) fn doctor(&self) -> Diagnosis {
         let mut findings = self.health();
         if self.answers_names() {
-            add(&mut findings, self.docker.without_dns(self.containers));
-            let ambiguous = docker_dns::ambiguous_answers(self.names, self.containers);
+            let ambiguous = docker_dns::ambiguous_answers(self.names, self.containers, self.docker);
             add(&mut findings, ambiguous);
         }
         Diagnosis::new(findings, &self.settings.nickname)
@@ -67,7 +66,11 @@ impl Overview<'_> {
         problems.extend(self.network.rotation_problem(self.now));
         problems.extend(self.network.membership_problems(self.now));
         problems.extend(self.unusable_addresses());
-        problems.extend(docker_dns::problems(self.names, self.containers));
+        problems.extend(docker_dns::problems(
+            self.names,
+            self.containers,
+            self.docker,
+        ));
         problems.extend(self.mismatches());
         problems.extend(self.containers.mtu_problems(self.network));
         problems.extend(self.network.shared_macs());
@@ -96,6 +99,9 @@ impl Overview<'_> {
             findings,
             docker_dns::second_resolvers(containers, self.others),
         );
+        if self.answers_names() {
+            add(findings, self.docker.without_dns(containers));
+        }
         add(findings, unpublished(containers));
         add(findings, self.name_server_problem());
 

@@ -2,7 +2,7 @@
 //! (`router/schema/src/state.rs`).
 
 use ipnet::IpNet;
-use weft_api::{PodEgress, ServiceAddress, StoppedContainer, Vips};
+use weft_api::{DockerNetwork, PodEgress, ServiceAddress, StoppedContainer, Vips};
 use weft_fastpath::MacAddr;
 use weft_gossip::schema::{Schema, Unreadable, required};
 use weft_gossip::{PeerName, codec};
@@ -12,7 +12,7 @@ use weft_schema::{record, state as wire};
 
 use super::state::{LIMIT, State};
 use crate::containers::HostState;
-use crate::containers::attachments::{Attachment, LinkKey};
+use crate::containers::attachments::{Attachment, LinkKey, Pod};
 use crate::containers::entries::Registered;
 use crate::peers::Launch;
 use crate::policy::SavedPolicies;
@@ -176,6 +176,10 @@ impl Schema for Attachment {
     }
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
+        let mut pod = Option::<Pod>::from_wire(wire.pod)?;
+        if let Some(pod) = &mut pod {
+            pod.runtime = pod.runtime.confirmed_by(&wire.netns);
+        }
         Ok(Self {
             key: LinkKey {
                 id: wire.id,
@@ -195,7 +199,7 @@ impl Schema for Attachment {
             spoof_check: wire.spoof_check,
             is_connected: wire.is_connected,
             conflicts: Schema::from_wire(wire.conflicts)?,
-            pod: Schema::from_wire(wire.pod)?,
+            pod,
             registration: Option::<Registered>::from_wire(wire.registration)?
                 .map(|entry| entry.registration)
                 .unwrap_or_default(),
@@ -223,6 +227,7 @@ impl Schema for HostState {
             to_replace: self.to_replace.to_wire(),
             outdated: self.outdated.to_wire(),
             has_docker_networks: self.has_docker_networks,
+            docker_networks: self.docker_networks.iter().map(network_to_wire).collect(),
             stopped: self.stopped.iter().cloned().map(stopped_to_wire).collect(),
             boot: self.boot.clone(),
             former_bridge_mac: self.former_bridge_mac.map(MacAddr::octets).to_wire(),
@@ -244,12 +249,49 @@ impl Schema for HostState {
             to_replace: Schema::from_wire(wire.to_replace)?,
             outdated: Schema::from_wire(wire.outdated)?,
             has_docker_networks: wire.has_docker_networks,
+            docker_networks: wire
+                .docker_networks
+                .into_iter()
+                .map(network_from_wire)
+                .collect(),
             stopped: wire.stopped.into_iter().map(stopped_from_wire).collect(),
             boot: wire.boot,
             former_bridge_mac: Option::from_wire(wire.former_bridge_mac)?.map(MacAddr::new),
             mtu: wire.mtu,
         })
     }
+}
+
+fn network_to_wire((id, network): (&String, &DockerNetwork)) -> (String, wire::DockerNetwork) {
+    let DockerNetwork {
+        name,
+        is_private,
+        pool,
+    } = network.clone();
+    (
+        id.clone(),
+        wire::DockerNetwork {
+            name,
+            is_private,
+            pool,
+        },
+    )
+}
+
+fn network_from_wire((id, network): (String, wire::DockerNetwork)) -> (String, DockerNetwork) {
+    let wire::DockerNetwork {
+        name,
+        is_private,
+        pool,
+    } = network;
+    (
+        id,
+        DockerNetwork {
+            name,
+            is_private,
+            pool,
+        },
+    )
 }
 
 fn stopped_to_wire(stopped: StoppedContainer) -> wire::StoppedContainer {

@@ -140,6 +140,7 @@ fn attachment() -> Attachment {
         is_connected: true,
         conflicts: vec![Ipv4Addr::new(10, 32, 0, 2)],
         pod: Some(Pod {
+            runtime: weft_api::Runtime::Cni,
             network: "weft".into(),
             name: Some(PodName {
                 namespace: "shop".into(),

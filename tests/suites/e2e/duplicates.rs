@@ -130,6 +130,7 @@ fn a_mac_address_on_two_hosts_is_reported() -> Result<()> {
                     ifname: "eth0".to_owned(),
                 },
                 network: "weft".to_owned(),
+                runtime: None,
                 netns: namespace.path().display().to_string(),
                 bridge: None,
                 mtu: None,

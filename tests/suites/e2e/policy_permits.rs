@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use serde_json::json;
-use weft_api::{Attach, Client, ContainerLabels, DOCKER_NETNS, Namespace, Request, Response};
+use weft_api::{Client, ContainerLabels, DockerAttach, Namespace, Request, Response};
 use weft_tests::counters::Counters;
 use weft_tests::policies::file::{WEB, apply, two_hosts};
 use weft_tests::problems::{Code, wait_problem};
@@ -29,18 +29,7 @@ pub(super) const HEAL: &str = "nft delete table inet cut";
 fn start_in_docker(fabric: &Fabric, host: &Host, id: &str) -> Result<Container> {
     let mut container = fabric.container(id)?;
     let namespace = Namespace::open(container.netns().name())?;
-    let request = Request::Attach(Attach {
-        id: Some(id.to_owned()),
-        addresses: Vec::new(),
-        ifname: "eth0".to_owned(),
-        default_route: true,
-        no_spoof_check: false,
-        netns: format!("{DOCKER_NETNS}{id}"),
-        netns_inode: namespace.inode(),
-        timeout_ms: 10_000,
-        names: Vec::new(),
-        labels: ContainerLabels::new(),
-    });
+    let request = Request::DockerAttach(DockerAttach::new(id, id));
     let answer = Client::new(host.socket()).call_with(&request, &namespace.into_descriptors()?)?;
     let Response::Addresses(addresses) = answer else {
         anyhow::bail!("{answer:?}")

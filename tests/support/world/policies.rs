@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use rand::RngExt as _;
 use rand::seq::IteratorRandom as _;
-use weft_api::{ContainerLabels, DOCKER_NETNS, Request};
+use weft_api::{ContainerLabels, Request};
 use weft_fastpath::{BridgeName, Enforcement, PortId};
 use weft_gossip::ClusterEntry;
 use weft_nftables::state;
@@ -76,20 +76,6 @@ struct Checked {
 }
 
 impl PolicyLog {
-    /// Returns the namespace path of a container, from which it takes its name unless Docker has
-    /// started it.
-    pub(super) fn netns(&self, container: usize) -> String {
-        format!(
-            "{}{}",
-            if self.is_docker(container) {
-                DOCKER_NETNS
-            } else {
-                "/run/netns/"
-            },
-            id(container)
-        )
-    }
-
     /// Whether Docker has started a container, so that its names come after the attach.
     pub(super) fn is_docker(&self, container: usize) -> bool {
         self.mode != Policies::Never && container % 2 == 1

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use rand::RngExt as _;
-use weft_api::{ApiError, Attach, Request, Response, Sensitive};
+use weft_api::{ApiError, Attach, DockerAttach, Request, Response, Sensitive};
 use weft_gossip::PeerName;
 use weft_router::api::CallId;
 
@@ -151,20 +151,22 @@ impl World {
                 hints: Vec::new(),
                 keys: keys.clone(),
             },
+            Operation::Attach(container) if self.policies.is_docker(*container) => {
+                Request::DockerAttach(DockerAttach {
+                    timeout_ms: ATTACH_TIMEOUT,
+                    ..DockerAttach::new(&id(*container), &id(*container))
+                })
+            }
             Operation::Attach(container) => Request::Attach(Attach {
                 id: Some(id(*container)),
                 addresses: Vec::new(),
                 ifname: "eth0".to_owned(),
                 default_route: true,
                 no_spoof_check: false,
-                netns: self.policies.netns(*container),
+                netns: format!("/run/netns/{}", id(*container)),
                 netns_inode: *container as u64,
                 timeout_ms: ATTACH_TIMEOUT,
-                names: if self.policies.is_docker(*container) {
-                    Vec::new()
-                } else {
-                    super::vips::names(*container)
-                },
+                names: super::vips::names(*container),
                 labels: weft_api::ContainerLabels::new(),
             }),
             Operation::Detach(container) => {

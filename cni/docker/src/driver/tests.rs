@@ -11,46 +11,24 @@ const ENDPOINT: &str = "e0123456789abcdef0123456789abcdef0123456789abcdef0123456
 /// The endpoint's namespace placeholder in the router.
 const NETNS: &str = "docker/e0123456789a";
 
-/// A router with a fixed status and one address to allocate.
+/// A router with a fixed range and one address to allocate.
 struct Fake {
-    status: Value,
+    host: DockerHost,
     connects: bool,
     starting: Vec<StoppedContainer>,
     asked: RefCell<Vec<Request>>,
-    connected: RefCell<Vec<(CniAdd, String)>>,
+    connected: RefCell<Vec<(DockerAttach, String)>>,
     sandboxes: RefCell<Sandboxes>,
 }
 
 impl Fake {
     fn new() -> Self {
-        let peer = json!({
-            "name": "8c1f0a3be27d9954",
-            "nickname": "host1",
-            "incarnation": 1,
-            "role": "admin",
-            "site": "default",
-        });
-        let ipam = json!({
-            "state": "ready",
-            "reason": null,
-            "range": "10.32.0.0/12",
-            "owned": 9,
-            "used": 0,
-            "owners": [],
-        });
-        let status = json!({
-            "version": "0.1.0",
-            "ready": true,
-            "peer": peer,
-            "encryption": false,
-            "targets": [],
-            "connections": [],
-            "peers": [],
-            "ipam": ipam,
-            "attachments": [],
-        });
         Self {
-            status,
+            host: DockerHost {
+                range: "10.32.0.0/12".parse().ok(),
+                has_dns: true,
+                ..DockerHost::default()
+            },
             connects: true,
             starting: Vec::new(),
             asked: RefCell::default(),
@@ -67,7 +45,9 @@ impl Fake {
     /// The requests that the router received since the last call, except those that only read.
     fn asked(&self) -> Vec<Request> {
         let mut asked = self.asked.take();
-        asked.retain(|request| !matches!(request, Request::Status | Request::IpamStopped { .. }));
+        asked.retain(|request| {
+            !matches!(request, Request::DockerHost | Request::IpamStopped { .. })
+        });
         asked
     }
 }
@@ -75,8 +55,8 @@ impl Fake {
 impl System for Fake {
     fn send(&self, request: &Request, _: Duration) -> Result<Response, ApiError> {
         self.asked.borrow_mut().push(request.clone());
-        Ok(if *request == Request::Status {
-            Response::Status(serde_json::from_value(self.status.clone()).unwrap())
+        Ok(if *request == Request::DockerHost {
+            Response::DockerHost(self.host.clone())
         } else if matches!(
             request,
             Request::IpamAllocate { .. } | Request::IpamClaim { .. }
@@ -89,27 +69,22 @@ impl System for Fake {
         })
     }
 
-    fn connect(&self, add: &CniAdd, name: &str, _: Duration) -> Result<CniAttached, ApiError> {
+    fn connect(
+        &self,
+        attach: &DockerAttach,
+        name: &str,
+        _: Duration,
+    ) -> Result<Vec<IpNet>, ApiError> {
         self.connected
             .borrow_mut()
-            .push((add.clone(), name.to_owned()));
+            .push((attach.clone(), name.to_owned()));
         if !self.connects {
             return Err(ApiError::no_router(
                 "no router answers on /run/weft/weft.sock",
             ));
         }
-        let attached = json!({
-            "bridge": "weft",
-            "bridge_mac": "",
-            "host_interface": "wv1",
-            "host_mac": "",
-            "mac": MAC,
-            "mtu": 1450,
-            "addresses": ["10.32.5.1/24", "fd00:32::a20:501/108"],
-            "gateway": null,
-            "routes": [],
-        });
-        Ok(serde_json::from_value(attached).unwrap())
+        let addresses = ["10.32.5.1/12", "fd00:32::a20:501/108"];
+        Ok(addresses.map(|address| address.parse().unwrap()).into())
     }
 
     fn starting(&self, stopped: Vec<StoppedContainer>) -> Vec<StoppedContainer> {
@@ -166,8 +141,8 @@ fn a_container_gets_its_address_and_its_link_under_the_same_id() {
         "NetworkDriver.Join",
         &json!({"EndpointID": ENDPOINT, "Options": null}),
     );
-    let (add, name) = fake.connected.take().pop().unwrap();
-    assert_eq!((add.name.container, add.netns), (id, NETNS.to_owned()));
+    let (attach, name) = fake.connected.take().pop().unwrap();
+    assert_eq!((attach.netns(), attach.id), (NETNS.to_owned(), id));
     assert_eq!(
         joined["InterfaceName"],
         json!({"SrcName": name, "DstPrefix": "eth"})
@@ -269,7 +244,7 @@ fn unsupported_requests_are_rejected_with_a_hint() {
         fake.docker("IpamDriver.RequestPool", &pool("10.32.0.0/12"))["Pool"],
         "10.32.0.0/12"
     );
-    fake.status["ipam"]["range"] = Value::Null;
+    fake.host.range = None;
     refused(&fake, "IpamDriver.RequestPool", &pool(""), "--range none");
     assert_eq!(answer("VolumeDriver.Create", b"{}", &fake), None);
 }
@@ -300,29 +275,6 @@ fn a_container_that_cannot_be_connected_leaves_nothing() {
                 cidr: None
             }
         ]
-    );
-}
-
-#[test]
-fn a_second_container_with_the_same_mac_address_is_refused() {
-    let mut fake = Fake::new();
-    let known = |netns: &str| {
-        json!([{"id": format!("docker-{MAC}"), "netns": netns, "interface": "eth0", "mac": MAC,
-            "addresses": ["10.32.5.1/24"], "state": "ok"}])
-    };
-    fake.status["attachments"] = known("docker/another");
-    let refused = fake.docker("NetworkDriver.CreateEndpoint", &endpoint());
-    assert!(refused["Err"].as_str().unwrap().contains(MAC), "{refused}");
-    assert_eq!(
-        (fake.connected.take(), fake.asked()),
-        (Vec::new(), Vec::new())
-    );
-
-    fake.status["attachments"] = known(NETNS);
-    let again = fake.docker("NetworkDriver.CreateEndpoint", &endpoint());
-    assert!(
-        again.get("Err").is_none(),
-        "Docker repeats a request whose answer was lost: {again}"
     );
 }
 

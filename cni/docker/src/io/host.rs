@@ -6,7 +6,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
-use weft_api::{ApiError, Client, CniAdd, CniAttached, Request, Response, StoppedContainer};
+use ipnet::IpNet;
+use weft_api::{ApiError, Client, DockerAttach, Request, Response, StoppedContainer};
 
 use super::docker::Docker;
 use super::interface;
@@ -80,11 +81,11 @@ impl System for Host {
 
     fn connect(
         &self,
-        add: &CniAdd,
+        attach: &DockerAttach,
         name: &str,
         timeout: Duration,
-    ) -> Result<CniAttached, ApiError> {
-        self.retry(timeout, |client| interface::connect(client, add, name))
+    ) -> Result<Vec<IpNet>, ApiError> {
+        self.retry(timeout, |client| interface::connect(client, attach, name))
     }
 
     fn starting(&self, stopped: Vec<StoppedContainer>) -> Vec<StoppedContainer> {

@@ -19,19 +19,27 @@ use std::fs::File;
 use std::os::fd::AsRawFd as _;
 use std::{io, thread};
 
+use ipnet::IpNet;
 use nix::net::if_::if_nametoindex;
 use nix::sched::{CloneFlags, unshare};
 use rtnetlink::LinkUnspec;
-use weft_api::{ApiError, Client, CniAdd, CniAttached, Namespace, Request, Response};
+use weft_api::{ApiError, Client, DockerAttach, Namespace, Request, Response};
 
 /// Attaches a new interface, moves it into the namespace of this process and renames it to `name`.
-pub(super) fn connect(client: &Client, add: &CniAdd, name: &str) -> Result<CniAttached, ApiError> {
+/// Returns its addresses.
+pub(super) fn connect(
+    client: &Client,
+    attach: &DockerAttach,
+    name: &str,
+) -> Result<Vec<IpNet>, ApiError> {
     let host = File::open("/proc/self/ns/net").map_err(failed)?;
     // `unshare` moves only the calling thread, so a new thread leaves all others on the host.
     thread::scope(|scope| {
         let worker = thread::Builder::new()
             .name("interface".to_owned())
-            .spawn_scoped(scope, || attach_in_new_namespace(client, add, &host, name))
+            .spawn_scoped(scope, || {
+                attach_in_new_namespace(client, attach, &host, name)
+            })
             .map_err(failed)?;
         worker
             .join()
@@ -41,18 +49,21 @@ pub(super) fn connect(client: &Client, add: &CniAdd, name: &str) -> Result<CniAt
 
 fn attach_in_new_namespace(
     client: &Client,
-    add: &CniAdd,
+    attach: &DockerAttach,
     host: &File,
     name: &str,
-) -> Result<CniAttached, ApiError> {
+) -> Result<Vec<IpNet>, ApiError> {
     unshare(CloneFlags::CLONE_NEWNET).map_err(|errno| failed(errno.into()))?;
     let descriptors = Namespace::open("/proc/thread-self/ns/net")?.into_descriptors()?;
-    let response = client.call_with(&Request::CniAdd(Box::new(add.clone())), &descriptors)?;
-    move_out(host, &add.name.ifname, name).map_err(failed)?;
-    let Response::CniAttached(attached) = response else {
+    let response = client.call_with(&Request::DockerAttach(attach.clone()), &descriptors)?;
+    move_out(host, DockerAttach::INTERFACE, name).map_err(failed)?;
+    let Response::Addresses(addresses) = response else {
         return Err(ApiError::failed("unexpected response to an attach request"));
     };
-    Ok(*attached)
+    let parsed = addresses.iter().map(|address| address.parse());
+    parsed
+        .collect::<Result<_, _>>()
+        .map_err(|error| failed(io::Error::other(error)))
 }
 
 fn failed(error: io::Error) -> ApiError {

@@ -13,7 +13,6 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
-use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
@@ -254,10 +253,13 @@ impl Reconciler {
         // Ask the router first: a container that has a name by then is one that Docker has already
         // listed. If the lists below lack it, it has exited, and is not still starting. `Unlisted`
         // relies on that.
-        let Response::Status(status) = self.host.call(Request::Status).await? else {
-            bail!(ApiError::failed("unexpected response to a status request"));
+        let answers = (
+            self.host.call(Request::DockerAttachments).await?,
+            self.host.call(Request::DockerHost).await?,
+        );
+        let (Response::Attachments(attachments), Response::DockerHost(router)) = answers else {
+            bail!(ApiError::failed("unexpected response of the router"));
         };
-        let attachments = status.attachments;
         let networks = self.docker.networks().await?;
         let listed = self.docker.containers().await?;
 
@@ -275,7 +277,7 @@ impl Reconciler {
         self.inspect_outsiders(&outsiders).await;
 
         self.add_container_findings(&mut heartbeat).await;
-        let resolvers = self.resolvers(&attachments, status.dns).await;
+        let resolvers = self.resolvers(&attachments, router.has_dns).await;
         self.findings.send_replace(Findings {
             heartbeat,
             resolvers,
@@ -379,7 +381,7 @@ impl Reconciler {
     }
 
     /// Lists the containers whose DNS queries may have to be redirected.
-    async fn resolvers(&self, attachments: &[Attachment], dns: Option<Ipv4Addr>) -> Vec<Resolver> {
+    async fn resolvers(&self, attachments: &[Attachment], has_dns: bool) -> Vec<Resolver> {
         let defaults = default_dns();
         let inspected = self.inspected.lock().await;
         let neighbours = Neighbours {
@@ -391,7 +393,8 @@ impl Reconciler {
             let servers = entry.container.dns_servers(&defaults);
             let asks_host = servers.is_empty();
             let needs_workaround = entry.may_lack_forwarding
-                && dns.is_some_and(|router| servers == [router.to_string()])
+                && has_dns
+                && servers == [weft_api::DNS_ADDRESS.to_string()]
                 && !entry.container.needs_dockers_names(&neighbours);
             if !asks_host && !needs_workaround {
                 return None;

@@ -92,7 +92,7 @@ async fn call(State(calls): CallQueue, body: Result<Bytes, BytesRejection>) -> H
         .map_err(|rejection| ApiError::undecodable(rejection.body_text()))
         .and_then(|body| Request::from_json(&body));
     let result = match request {
-        Ok(Request::Attach(_) | Request::CniAdd(_)) => Err(ApiError::usage(
+        Ok(request) if request.needs_descriptors() => Err(ApiError::usage(
             "this request requires namespace file descriptors; send it to the attach socket",
         )),
         Ok(request) => ask(&calls, request, None).await,

@@ -139,7 +139,7 @@ async fn pass_on(
 /// Decodes a request, which must be an attach request.
 fn decode(body: &[u8]) -> Result<Request, ApiError> {
     match Request::from_json(body) {
-        Ok(request @ (Request::Attach(_) | Request::CniAdd(_))) => Ok(request),
+        Ok(request) if request.needs_descriptors() => Ok(request),
         Ok(_) => Err(ApiError::usage(
             "only requests to attach a container can be sent to the attach socket",
         )),

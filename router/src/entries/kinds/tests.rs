@@ -215,6 +215,7 @@ fn ipam(golden: &mut Golden) {
 fn containers(golden: &mut Golden) {
     let labels = [("app".into(), "web".into())].into();
     let pod = Pod {
+        runtime: weft_api::Runtime::Cni,
         network: "weft".into(),
         name: Some(PodName {
             namespace: "shop".into(),

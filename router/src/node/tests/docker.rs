@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use weft_api::{ContainerLabels, DockerHeartbeat, Health, Registration};
+use weft_api::{
+    ContainerLabels, DockerAttach, DockerHeartbeat, DockerNetwork, Health, Registration,
+};
 
 use super::*;
 use crate::peers::entries::HostProblems;
@@ -50,10 +52,7 @@ fn a_plugin_that_does_not_return_after_a_reboot_is_reported() {
 #[test]
 fn a_plugin_that_cannot_use_docker_is_reported() {
     let mut bench = Bench::new();
-    let call = bench.call(Request::Attach(Attach {
-        netns: weft_api::DOCKER_NETNS.into(),
-        ..attach("c1")
-    }));
+    let call = bench.call(Request::DockerAttach(DockerAttach::new("c1", "e1")));
     bench.quiet();
     bench
         .node
@@ -68,10 +67,7 @@ fn a_plugin_that_cannot_use_docker_is_reported() {
 
 /// Attaches a container as the plugin does.
 fn run(bench: &mut Bench, id: &str, name: &str, network: &str, health: Health) {
-    let call = bench.call(Request::Attach(Attach {
-        netns: format!("{}{id}", weft_api::DOCKER_NETNS),
-        ..attach(id)
-    }));
+    let call = bench.call(Request::DockerAttach(DockerAttach::new(id, id)));
     bench.quiet();
     bench
         .node
@@ -112,6 +108,37 @@ fn a_name_of_two_projects_is_reported_only_where_docker_answers_with_the_wrong_o
     assert!(!is_shadowed(&bench));
     run(&mut bench, "c4", "db.shop", "shop", Health::Ready);
     assert_eq!(bench.assert_problem(Code::NameShadowed).subject, "db.shop");
+    bench.call(Request::DockerHeartbeat(DockerHeartbeat {
+        redirected: ["c1".to_owned()].into(),
+        ..DockerHeartbeat::default()
+    }));
+    assert!(!is_shadowed(&bench), "the client no longer asks Docker");
+}
+
+#[test]
+fn dockers_networks_outlast_a_reboot_and_a_plugin_that_has_not_seen_them_yet() {
+    let mut bench = Bench::new();
+    let network = DockerNetwork {
+        name: "back".to_owned(),
+        is_private: true,
+        pool: Some("pool".to_owned()),
+    };
+    let networks = BTreeMap::from([("n1".to_owned(), network)]);
+    bench.call(Request::DockerHeartbeat(DockerHeartbeat {
+        saved_networks: Some(networks.clone()),
+        ..DockerHeartbeat::default()
+    }));
+    heartbeat(&mut bench, Some(false));
+    let saved = State::decode(&bench.node.state().encode()).unwrap();
+    assert_eq!(saved.host.docker_networks, networks);
+}
+
+#[test]
+fn a_second_endpoint_with_the_same_mac_address_is_refused() {
+    let mut bench = Bench::new();
+    run(&mut bench, "c1", "web", "weft", Health::Ready);
+    bench.call(Request::DockerAttach(DockerAttach::new("c1", "another")));
+    assert!(words(&bench.quiet()).contains(&"no"));
 }
 
 #[test]

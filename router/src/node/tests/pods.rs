@@ -18,6 +18,7 @@ pub(super) fn add(container: &str) -> CniAdd {
     CniAdd {
         name: name(container),
         network: "weft".into(),
+        runtime: None,
         netns: format!("/run/netns/{container}"),
         bridge: None,
         mtu: None,
@@ -117,6 +118,33 @@ fn a_podman_container_gets_external_access_and_does_not_expose_its_host() {
     });
     assert!(bench.node.state().host.outward);
     assert!(bench.node.status(bench.now).exposed.is_empty());
+}
+
+#[test]
+fn a_cni_network_with_the_name_of_a_runtime_stays_one_of_cni() {
+    for network in [weft_api::PODMAN_NETWORK, weft_api::DOCKER_NETWORK] {
+        let mut bench = Bench::new();
+        bench.wired(CniAdd {
+            network: network.to_owned(),
+            runtime: weft_api::Runtime::Cni.unless_implied_by(network),
+            ..add("c1")
+        });
+        assert!(!bench.node.status(bench.now).exposed.is_empty());
+        let saved = State::decode(&bench.node.state().encode()).unwrap();
+        assert!(saved.attachments[0].is_of_cni(), "{network}");
+    }
+}
+
+#[test]
+fn the_docker_plugin_of_version_0_1_is_recognised() {
+    let mut bench = Bench::new();
+    bench.wired(CniAdd {
+        network: "docker".to_owned(),
+        netns: "docker/0123456789ab".to_owned(),
+        ..add("c1")
+    });
+    let saved = State::decode(&bench.node.state().encode()).unwrap();
+    assert!(saved.attachments[0].is_docker());
 }
 
 #[test]
