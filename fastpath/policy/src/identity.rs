@@ -17,6 +17,7 @@ use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::label::unmarked;
 use crate::model::Endpoint;
 use crate::object::{Labels, NamedPort, Object, Pod};
 
@@ -87,6 +88,11 @@ impl Identities {
         true
     }
 
+    /// Whether a policy has this key or value.
+    pub fn mentions(&self, text: &str) -> bool {
+        self.strings.contains(text)
+    }
+
     /// Reduces a pod to what the policies can see. A key may occur with several values.
     pub fn attributes<'a>(
         &self,
@@ -96,7 +102,7 @@ impl Identities {
     ) -> Attributes {
         let mut visible = Labels::new();
         for (key, value) in labels {
-            if self.strings.contains(key) {
+            if self.mentions(unmarked(key)) {
                 let values = visible.entry(key.to_owned()).or_default();
                 values.extend(self.strings.get(value).cloned());
             }

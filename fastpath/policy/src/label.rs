@@ -3,10 +3,10 @@
 //! The syntax is that of Kubernetes:
 //! <https://kubernetes.io/docs/concepts/overview/working-with-objects/labels/>.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::model::Protocol;
-use crate::object::NamedPort;
+use crate::object::{Labels, NamedPort};
 
 /// The prefix of a label that names a port: `port.weft.internal/dns=53/udp`.
 pub(crate) const PORT_PREFIX: &str = "port.weft.internal/";
@@ -14,6 +14,10 @@ pub(crate) const PORT_PREFIX: &str = "port.weft.internal/";
 /// Replaces a label value that Kubernetes would reject. `*` is invalid too, so no valid selector
 /// can match it by value.
 const OTHER_VALUE: &str = "*";
+
+/// Precedes the key of a label that comes from an image, so that no valid selector names it. Such
+/// keys sort before all valid ones.
+const IMAGE_MARK: char = '!';
 
 /// The longest "word" in bytes: a label's value, or its key without the prefix.
 const WORD_LIMIT: usize = 63;
@@ -34,9 +38,9 @@ pub struct PackedLabels(Box<str>);
 impl PackedLabels {
     /// Packs the [selectable](selectable_labels) part of these labels.
     pub fn new(labels: &ContainerLabels) -> Self {
-        let pairs = labels
-            .iter()
-            .filter_map(|(key, value)| Some([key, "=", selectable_value(key, value)?, ","]));
+        let pairs = labels.iter().filter_map(|(key, value)| {
+            Some([key, "=", selectable_value(unmarked(key), value)?, ","])
+        });
         Self(pairs.flatten().collect::<Vec<&str>>().concat().into())
     }
 
@@ -47,11 +51,43 @@ impl PackedLabels {
             .filter_map(|pair| pair.split_once('='))
     }
 
+    /// Returns the labels that [`mark_image_labels`] has marked, without that mark.
+    pub fn of_image(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.iter()
+            .filter_map(|(key, value)| Some((key.strip_prefix(IMAGE_MARK)?, value)))
+    }
+
     /// Returns the ports that the labels of a container name.
     pub fn ports(&self) -> impl Iterator<Item = NamedPort> {
         self.iter()
             .filter_map(|(key, value)| named_port(key, value))
     }
+}
+
+/// Marks the labels with these keys as those of the container's image. They may isolate the
+/// container, but grant it nothing.
+pub fn mark_image_labels(labels: &ContainerLabels, keys: &BTreeSet<String>) -> ContainerLabels {
+    let mark = |(key, value): (&String, &String)| {
+        let mark = keys.contains(key).then_some(IMAGE_MARK);
+        (mark.into_iter().chain(key.chars()).collect(), value.clone())
+    };
+    labels.iter().map(mark).collect()
+}
+
+/// Returns a key without the mark of [`mark_image_labels`].
+pub(crate) fn unmarked(key: &str) -> &str {
+    key.strip_prefix(IMAGE_MARK).unwrap_or(key)
+}
+
+/// Returns the labels as if those of the image were the container's own; `None` if it has none.
+pub(crate) fn with_image(labels: &Labels) -> Option<Labels> {
+    labels.keys().next()?.strip_prefix(IMAGE_MARK)?;
+    let mut all = Labels::new();
+    for (key, values) in labels {
+        let known = all.entry(unmarked(key).to_owned()).or_default();
+        known.extend(values.iter().cloned());
+    }
+    Some(all)
 }
 
 /// Why a label is invalid.
@@ -114,9 +150,10 @@ fn selectable_value<'a>(key: &str, value: &'a str) -> Option<&'a str> {
     }
 }
 
-/// Returns the port that a label names, if any.
+/// Returns the port that a label names, if any. An image may name one, since it decides anyway
+/// where its server listens.
 pub(crate) fn named_port(key: &str, value: &str) -> Option<NamedPort> {
-    let name = key
+    let name = unmarked(key)
         .strip_prefix(PORT_PREFIX)
         .filter(|name| is_port_name(name))?;
     let (number, protocol) = value.split_once('/').unwrap_or((value, "tcp"));

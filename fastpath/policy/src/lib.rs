@@ -94,7 +94,9 @@ pub use cost::fit_into_kernel;
 pub use describe::describe;
 pub use evaluate::{Connection, DNS_ADDRESS, Denial};
 pub use identity::{Attributes, Identities, Identity};
-pub use label::{ContainerLabels, LabelError, PackedLabels, check_label, selectable_labels};
+pub use label::{
+    ContainerLabels, LabelError, PackedLabels, check_label, mark_image_labels, selectable_labels,
+};
 pub use leases::{Leases, Lessee, Node, PodChanges, PodIndex, RemotePod};
 pub use manifest::{Manifest, ManifestError};
 pub use model::{

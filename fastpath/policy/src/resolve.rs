@@ -4,6 +4,7 @@
 //! the author intended, so a rule or peer with an unknown field matches nothing.
 
 mod cluster;
+mod image;
 
 use std::collections::BTreeMap;
 
@@ -51,7 +52,9 @@ impl Objects {
         }
         for objects in namespaces.into_values() {
             resolver.groups.budget = Budget::for_namespace(self.pods.len() + self.namespaces.len());
-            resolver.namespace(objects);
+            let first = resolver.output.policies.len();
+            resolver.namespace(objects.clone());
+            resolver.isolate_by_image(&objects, first);
         }
 
         let mut output = resolver.output;

@@ -6,6 +6,7 @@ use std::fmt;
 use serde::{Deserialize, Deserializer};
 
 use crate::budget::{self, Budget};
+use crate::label::with_image;
 use crate::leases::UNKNOWN_PODS;
 use crate::model::{Group, Protocol};
 use crate::object::{Labels, NamedPort, Objects};
@@ -158,6 +159,8 @@ pub(crate) struct Groups<'a> {
     pods: BTreeMap<&'a str, Vec<u32>>,
     /// The named ports, keyed by port name and pod index.
     ports: BTreeMap<&'a str, BTreeMap<u32, Vec<&'a NamedPort>>>,
+    /// The labels of each container that has some from its image, including those.
+    with_image: BTreeMap<u32, Labels>,
     pub(crate) all: Vec<Group>,
     /// The index in `all` of each group, by name. The name is the selector as text, so selectors
     /// that differ in meaning must never print alike.
@@ -177,17 +180,45 @@ impl<'a> Groups<'a> {
                 by_pod.entry(at).or_default().push(port);
             }
         }
+        let all = (0..).zip(&objects.pods);
+        let with_image = all.filter_map(|(at, pod)| Some((at, with_image(&pod.labels)?)));
         Self {
             objects,
             pods,
             ports,
+            with_image: with_image.collect(),
             all: Vec::new(),
             known: BTreeMap::new(),
             budget: Budget::unlimited(),
         }
     }
 
-    /// Returns the group of the pods that a selector matches.
+    /// Whether any container has labels from its image.
+    pub(crate) fn has_image_labels(&self) -> bool {
+        !self.with_image.is_empty()
+    }
+
+    /// Returns the containers of a namespace that a selector matches only with the labels of their
+    /// images, and those that it matches only without them.
+    pub(crate) fn doubtful(&self, namespace: &str, selector: &Selector) -> [BTreeSet<u32>; 2] {
+        let mut only_with = BTreeSet::new();
+        let mut only_without = BTreeSet::new();
+        for at in self.pods.get(namespace).into_iter().flatten() {
+            let Some(all) = self.with_image.get(at) else {
+                continue;
+            };
+            let own = &self.objects.pods[*at as usize].labels;
+            match (selector.selects(all), selector.selects(own)) {
+                (true, false) => _ = only_with.insert(*at),
+                (false, true) => _ = only_without.insert(*at),
+                (true, true) | (false, false) => {}
+            }
+        }
+        [only_with, only_without]
+    }
+
+    /// Returns the group of the pods that a selector matches, with and without the labels of their
+    /// images.
     pub(crate) fn pods(&mut self, within: &Within<'_>, selector: &Selector) -> usize {
         // Outside Kubernetes, the namespace `default` always exists, and is stored as "".
         let noun = if self.objects.namespaces.contains_key("") {
@@ -220,7 +251,10 @@ impl<'a> Groups<'a> {
             if !self.budget.spend(comparisons) {
                 break;
             }
-            if selector.selects(&self.objects.pods[at as usize].labels) {
+            let with_image = self.with_image.get(&at);
+            if selector.selects(&self.objects.pods[at as usize].labels)
+                && with_image.is_none_or(|all| selector.selects(all))
+            {
                 selected.push(at);
             }
         }
@@ -313,7 +347,7 @@ impl<'a> Groups<'a> {
         numbers
     }
 
-    fn find_or_add(&mut self, name: String, members: BTreeSet<u32>) -> usize {
+    pub(crate) fn find_or_add(&mut self, name: String, members: BTreeSet<u32>) -> usize {
         match self.known.get(&name) {
             Some(known) => *known,
             None => self.add(name, members),
