@@ -1,13 +1,15 @@
 //! Makes rules match a container at its aliases: its addresses on other programs' bridges, such as
 //! Docker's. A connection then gets the same verdict whichever address it uses.
+//!
+//! The host's address on such a bridge is that of `docker-proxy`, which stands for any client.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
 
 use crate::blocks::Block;
-use crate::model::{Peers, Policies};
+use crate::model::{Action, Peers, Policies};
 
 impl Policies {
     /// Makes every selector and IP block match an alias if and only if it matches the container's
@@ -24,6 +26,27 @@ impl Policies {
             let rules = policy.all_rules_mut();
             for peers in rules.filter_map(|rule| rule.peers.as_mut()) {
                 adjust_blocks(peers, aliases);
+            }
+        }
+    }
+
+    /// Takes the addresses of `docker-proxy` out of the blocks that admit clients. Only a block
+    /// that names such an address alone, or that admits everybody, still matches it.
+    pub fn hide_proxies(&mut self, proxies: &BTreeSet<IpAddr>) {
+        let hide = |mut block: Block| {
+            let admits_all = block.net.prefix_len() == 0 && block.except.is_empty();
+            let is_one_address = block.net.prefix_len() == block.net.max_prefix_len();
+            for proxy in proxies {
+                if !admits_all && !is_one_address && block.contains(*proxy) {
+                    block.except.push((*proxy).into());
+                }
+            }
+            block
+        };
+        let rules = self.policies.iter_mut().flat_map(|one| &mut one.ingress);
+        for rule in rules.flatten().filter(|rule| rule.action == Action::Accept) {
+            if let Some(Peers { blocks, .. }) = &mut rule.peers {
+                *blocks = std::mem::take(blocks).into_iter().map(hide).collect();
             }
         }
     }
