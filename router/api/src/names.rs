@@ -83,6 +83,13 @@ impl Registration {
         }
     }
 
+    /// Returns the position of `network` among the container's networks.
+    pub fn position(&self) -> usize {
+        let mut networks = self.networks.iter();
+        let position = networks.position(|one| Some(one) == self.network.as_ref());
+        position.unwrap_or_default()
+    }
+
     /// Whether the container is on the shared network, by this attachment or another.
     pub fn is_on_shared(&self) -> bool {
         self.private_network().is_none() || self.also_shared

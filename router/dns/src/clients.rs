@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use weft_policy::{Connection, Policies, Protocol};
 
-use super::Transport;
+use super::{Reach, Scope, Transport};
 
 /// A container of this host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -24,8 +24,10 @@ pub struct Client {
     /// The container's namespace (such as its Compose project), in which queried names are looked
     /// up first.
     pub namespace: Option<String>,
-    /// The name of the container's Docker or Podman network.
-    pub network: Option<String>,
+    /// The names of the container's Docker or Podman networks, in the runtime's order.
+    pub networks: Vec<String>,
+    /// The containers that it sees besides those on these networks.
+    pub reach: Reach,
     /// Whether the container's names are still pending from Docker. Until they arrive, the
     /// container's namespace is unknown.
     pub awaits_names: bool,
@@ -35,6 +37,17 @@ pub struct Client {
     /// Whether the container is denied external access, as on an `--internal` network of Docker.
     /// Its queries are not forwarded.
     pub is_internal: bool,
+}
+
+impl Client {
+    /// Returns where the container's names are looked up.
+    pub(crate) fn scope(&self) -> Scope<'_> {
+        Scope {
+            namespace: self.namespace.as_deref(),
+            networks: &self.networks,
+            reach: self.reach,
+        }
+    }
 }
 
 /// All containers of this host.
@@ -65,8 +78,8 @@ impl Clients {
     }
 
     /// Returns the container with this address.
-    pub fn get(&self, sender: IpAddr) -> Option<&Client> {
-        self.by_address.get(&sender).map(Arc::as_ref)
+    pub fn get(&self, sender: IpAddr) -> Option<&Arc<Client>> {
+        self.by_address.get(&sender)
     }
 
     /// Returns the key for a sender's per-client limits, which is the container's first address.

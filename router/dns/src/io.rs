@@ -8,6 +8,7 @@
 mod serve;
 mod upstream;
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::ffi::OsString;
 use std::io;
@@ -50,6 +51,8 @@ struct Shared {
     slots: usize,
     zone: RwLock<Zone>,
     clients: Mutex<Clients>,
+    /// The names for the next [`Event::Hidden`].
+    hidden: Mutex<BTreeSet<String>>,
     /// Wakes the queries that wait until their sender's namespace is known
     /// (`Client::awaits_names`).
     clients_changed: Notify,
@@ -68,6 +71,10 @@ impl Shared {
         self.zone.write().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn hidden(&self) -> MutexGuard<'_, BTreeSet<String>> {
+        self.hidden.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn clients(&self) -> MutexGuard<'_, Clients> {
         self.clients.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -81,6 +88,9 @@ pub enum Event {
     /// How many queries or connections have found no free slot, by container. `None` stands for
     /// unknown senders.
     Refused(Vec<(Option<IpAddr>, u64)>),
+    /// No container has these names, but they were not forwarded, because each ends in the
+    /// namespace of its client.
+    Hidden(BTreeSet<String>),
 }
 
 /// A handle to the DNS server. Dropping it ends the server's thread.

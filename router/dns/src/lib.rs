@@ -42,6 +42,6 @@ mod zone;
 pub use answer::{Reply, Transport, failure, reply};
 pub use clients::{Client, Clients};
 pub use io::{Event, NameServer, container_resolv_conf};
-pub use scope::{Directory, Scope};
+pub use scope::{Directory, Reach, Scope};
 pub use zone::nearest::SiteId;
 pub use zone::{Named, Zone};

@@ -5,7 +5,11 @@
 //!
 //! A namespace is a group of containers, such as a Compose project, and a network is a Docker or
 //! Podman network. "The domain" is `weft.internal`. The holders of a name are the containers that
-//! have it as a name or an alias.
+//! have it as a name or an alias. A container with several networks is a holder on each.
+
+use std::collections::BTreeMap;
+
+use weft_api::Registration;
 
 use super::Named;
 
@@ -31,16 +35,48 @@ pub trait Directory {
 pub struct Scope<'a> {
     /// The client's namespace.
     pub namespace: Option<&'a str>,
-    /// The name of the client's Docker or Podman network.
-    pub network: Option<&'a str>,
+    /// The names of the client's Docker or Podman networks, in the runtime's order.
+    pub networks: &'a [String],
+    /// The containers that it sees besides those on these networks.
+    pub reach: Reach,
+}
+
+/// The containers to which a client can connect, besides those on its own networks. It gets no
+/// answer with any other.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Reach {
+    /// All: the client is a host.
+    #[default]
+    All,
+    /// Those that are on no private network.
+    Shared,
+    /// None: all its networks are private.
+    Private,
+}
+
+impl Reach {
+    /// Returns the reach of a container.
+    #[must_use]
+    pub fn of(registration: &Registration) -> Self {
+        if registration.is_on_shared() {
+            Self::Shared
+        } else {
+            Self::Private
+        }
+    }
 }
 
 impl Scope<'_> {
     /// Looks up a lowercase name that lacks the domain.
     pub fn resolve<'d>(self, name: &str, directory: &'d impl Directory) -> Option<Vec<&'d Named>> {
         let Some(owner) = self.owner(name, directory) else {
+            // On a private network, a host is as much a stranger as any container outside it.
+            let is_meant = |found: &Vec<&Named>| {
+                self.reach != Reach::Private || !found.iter().any(|holder| holder.is_host)
+            };
             return self
                 .short(name, directory)
+                .filter(is_meant)
                 .or_else(|| self.with_network(name, directory));
         };
         // The whole name may also be an alias with a dot. `db.shop` then counts only for a
@@ -73,12 +109,10 @@ impl Scope<'_> {
         if self.namespace == Some(suffix) {
             return Some(suffix);
         }
-        let is_country = suffix.len() == 2 && suffix.bytes().all(|byte| byte.is_ascii_alphabetic());
-        let is_protected = is_country || PROTECTED_DOMAINS.contains(&suffix);
-        (!is_protected && directory.has_namespace(suffix)).then_some(suffix)
+        (!is_protected(suffix) && directory.has_namespace(suffix)).then_some(suffix)
     }
 
-    /// Looks in the client's namespace, then on its network, and last among the containers without
+    /// Looks in the client's namespace, then on each of its networks, and last among the containers without
     /// a namespace.
     fn short<'d>(self, name: &str, directory: &'d impl Directory) -> Option<Vec<&'d Named>> {
         let in_namespace = |holder: &Named| {
@@ -87,23 +121,53 @@ impl Scope<'_> {
             }
             // From another network, a container is visible by its own names, but not by its
             // aliases.
-            self.network.is_none() || self.shares_network(holder) || holder.is_called(name)
+            self.networks.is_empty() || self.shares_network(holder) || holder.is_called(name)
         };
         let without_namespace =
             |holder: &Named| holder.namespace().is_none() && holder.is_called(name);
         self.select(name, directory, in_namespace)
-            .or_else(|| self.select(name, directory, |holder| self.shares_network(holder)))
+            .or_else(|| {
+                self.networks
+                    .iter()
+                    .find_map(|network| self.on(network, name, directory))
+            })
             .or_else(|| self.select(name, directory, without_namespace))
     }
 
     /// Looks up Docker's form `NAME.NETWORK`.
     fn with_network<'d>(self, name: &str, directory: &'d impl Directory) -> Option<Vec<&'d Named>> {
-        let name = name.strip_suffix(self.network?)?.strip_suffix('.')?;
-        self.select(name, directory, |holder| self.shares_network(holder))
+        self.networks.iter().find_map(|network| {
+            let name = name.strip_suffix(network.as_str())?.strip_suffix('.')?;
+            self.on(network, name, directory)
+        })
+    }
+
+    fn on<'d>(
+        self,
+        network: &str,
+        name: &str,
+        directory: &'d impl Directory,
+    ) -> Option<Vec<&'d Named>> {
+        self.select(name, directory, |holder| holder.network() == Some(network))
+    }
+
+    /// Returns the position of a holder's network among those of the client.
+    fn position(self, holder: &Named) -> Option<usize> {
+        let network = holder.network()?;
+        self.networks.iter().position(|own| own == network)
     }
 
     fn shares_network(self, holder: &Named) -> bool {
-        self.network.is_some() && holder.network() == self.network
+        self.position(holder).is_some()
+    }
+
+    fn sees(self, holder: &Named) -> bool {
+        let is_in_reach = match self.reach {
+            Reach::All => true,
+            Reach::Shared => holder.registration.private_network().is_none(),
+            Reach::Private => holder.is_host,
+        };
+        is_in_reach || self.shares_network(holder)
     }
 
     /// Returns the matching holders of a name, but never those of two namespaces or of two
@@ -116,7 +180,7 @@ impl Scope<'_> {
     ) -> Option<Vec<&'d Named>> {
         let mut found: Vec<&Named> = directory
             .holders(name)
-            .filter(|holder| matches(holder))
+            .filter(|holder| self.sees(holder) && matches(holder))
             .collect();
         if found.is_empty() {
             return None;
@@ -133,12 +197,39 @@ impl Scope<'_> {
                 .filter(|own| found.iter().any(|holder| holder.namespace() == Some(own)));
             found.retain(|holder| holder.namespace() == kept);
         }
-        // Of several networks only the client's remains. Containers without one always stay.
+        // Of several networks only the client's first remains. Containers without one always stay.
+        let first = found.iter().filter_map(|one| self.position(one)).min();
+        if first.is_none() {
+            keep_first_attachments(&mut found);
+        }
         if differ(found.iter().filter_map(|holder| holder.network())) {
-            found.retain(|holder| holder.network().is_none() || self.shares_network(holder));
+            let is_on_first = |holder| first.is_some() && self.position(holder) == first;
+            found.retain(|holder| holder.network().is_none() || is_on_first(*holder));
         }
         Some(found)
     }
+}
+
+/// Whether a namespace of this name must leave the names in that domain to other namespaces.
+pub(crate) fn is_protected(domain: &str) -> bool {
+    let is_country = domain.len() == 2 && domain.bytes().all(|byte| byte.is_ascii_alphabetic());
+    is_country || PROTECTED_DOMAINS.contains(&domain)
+}
+
+/// Keeps only the first holder of each container with several networks.
+fn keep_first_attachments(found: &mut Vec<&Named>) {
+    let mut first = BTreeMap::new();
+    for &holder in &*found {
+        if let Some(id) = &holder.registration.container {
+            let position = holder.registration.position();
+            let known = first.entry((holder.peer, id)).or_insert(position);
+            *known = position.min(*known);
+        }
+    }
+    found.retain(|&holder| {
+        let id = holder.registration.container.as_ref();
+        id.is_none_or(|id| first[&(holder.peer, id)] == holder.registration.position())
+    });
 }
 
 /// Whether there are at least two different values.
@@ -151,27 +242,22 @@ fn differ<T: PartialEq>(mut values: impl Iterator<Item = T>) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use weft_api::{Registration, RuntimeNames};
+    use weft_api::RuntimeNames;
     use weft_gossip::PeerName;
 
     use super::*;
     use crate::Zone;
 
     /// Parses `NAMESPACE/NETWORK`, of which either may be empty.
-    fn scope(text: &str) -> Scope<'_> {
-        let mut parts = text
-            .split('/')
-            .map(|part| Some(part).filter(|part| !part.is_empty()));
-        Scope {
-            namespace: parts.next().flatten(),
-            network: parts.next().flatten(),
-        }
+    fn place(text: &str) -> [Option<&str>; 2] {
+        let (namespace, network) = text.split_once('/').unwrap();
+        [namespace, network].map(|part| Some(part).filter(|part| !part.is_empty()))
     }
 
     /// Parses `NAMESPACE/NETWORK NAME ALIAS...`.
     fn container(text: &str) -> Named {
         let words = Vec::from_iter(text.split(' '));
-        let Scope { namespace, network } = scope(words[0]);
+        let [namespace, network] = place(words[0]);
         let RuntimeNames {
             full,
             aliases,
@@ -199,9 +285,16 @@ mod tests {
         let mut zone = Zone::default();
         zone.replace(PeerName::from_u64(1), containers.clone());
         for (client, name, expected) in queries {
+            let [namespace, network] = place(client);
+            let networks = Vec::from_iter(network.map(str::to_owned));
+            let scope = Scope {
+                namespace,
+                networks: &networks,
+                reach: Reach::Shared,
+            };
             let found = match name.strip_suffix(".weft.internal") {
-                Some(name) => scope(client).resolve_in_domain(name, &zone),
-                None => scope(client).resolve(name, &zone),
+                Some(name) => scope.resolve_in_domain(name, &zone),
+                None => scope.resolve(name, &zone),
             };
             let expected =
                 expected.map(|all| Vec::from_iter(all.iter().map(|at| &containers[*at])));

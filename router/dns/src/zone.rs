@@ -1,6 +1,7 @@
 //! The names and addresses of all containers, indexed for forward and reverse lookups.
 
 pub(crate) mod nearest;
+mod withheld;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -10,7 +11,7 @@ use ipnet::IpNet;
 use weft_api::{DNS_DOMAIN, Registration, best_name_first, dns_name, full_name, split_name};
 use weft_gossip::PeerName;
 
-use super::{Directory, Scope, reverse};
+use super::{Directory, Reach, Scope, reverse};
 
 /// A container that has DNS names.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -65,7 +66,8 @@ impl Named {
     pub fn scope(&self) -> Scope<'_> {
         Scope {
             namespace: self.namespace(),
-            network: self.network(),
+            networks: self.registration.container_networks(),
+            reach: Reach::of(&self.registration),
         }
     }
 
@@ -96,6 +98,7 @@ pub struct Zone {
     by_namespace: BTreeMap<Box<str>, Holders>,
     /// Two hosts announce the same address while it moves.
     by_address: BTreeMap<IpAddr, Holders>,
+    departed: withheld::Departed,
 }
 
 /// The result of looking up a name in one of this server's zones.
@@ -148,6 +151,7 @@ impl Zone {
         }
         for old in gone.values() {
             self.unindex(old);
+            self.departed.add(old);
         }
         if !containers.is_empty() {
             self.of_peer.insert(peer, containers);
@@ -262,16 +266,36 @@ impl Zone {
         {
             let containers = self.in_domain(name, scope).unwrap_or_default();
             let addresses = best_addresses(&containers, &self.unreachable);
-            return Some(Found::forward(DNS_DOMAIN, addresses));
+            let mut found = Found::forward(DNS_DOMAIN, addresses);
+            // NXDOMAIN would deny all the names below it (RFC 8020).
+            found.exists = found.exists || self.has_names_below(name);
+            return Some(found);
         }
         if let Some(network) = reverse::network(name) {
             return self.find_reverse(name, network, scope);
         }
 
-        // Any other name is ours only if a container has it, and is then a zone of its own.
-        let containers = self.without_domain(name, scope)?;
+        // Any other name is ours only if a container has it, or if it is withheld. It is then a
+        // zone of its own.
+        let withheld = || self.withholds(name, scope).then(Vec::new);
+        let containers = self.without_domain(name, scope).or_else(withheld)?;
         let addresses = best_addresses(&containers, &self.unreachable);
         Some(Found::forward(name, addresses))
+    }
+
+    /// Whether the part of a name before [`DNS_DOMAIN`] is a namespace, or the end of an alias in
+    /// one.
+    fn has_names_below(&self, name: &str) -> bool {
+        let Some((end, namespace)) = name.rsplit_once('.') else {
+            return self.has_namespace(name);
+        };
+        let containers = self.by_namespace.get(namespace).into_iter().flatten();
+        let mut aliases = containers.flat_map(|one| &one.registration.aliases);
+        aliases.any(|alias| {
+            alias
+                .strip_suffix(end)
+                .is_some_and(|rest| rest.ends_with('.'))
+        })
     }
 
     /// Looks up the reverse `name` of an address or a prefix, which is `network`.
@@ -377,7 +401,7 @@ mod tests {
     fn within(namespace: Option<&str>) -> Scope<'_> {
         Scope {
             namespace,
-            network: None,
+            ..Scope::default()
         }
     }
 
@@ -428,7 +452,8 @@ mod tests {
         };
         let neighbour = Scope {
             namespace: Some("blog"),
-            network: Some("front"),
+            networks: &["front".to_owned()],
+            reach: Reach::Shared,
         };
         for name in ["example.com", "web", "web.front", "example.com.front"] {
             assert_eq!(found(name, neighbour).unwrap(), "{10.32.0.1}", "{name}");
@@ -586,7 +611,7 @@ mod tests {
                 .all(|namespace| finds("web.shop", namespace))
         );
         assert!(finds("docker.io", Some("io")));
-        for external in ["other.shop", "www.web.shop", "docker.io", "vault.internal"] {
+        for external in ["other.blog", "www.web.shop", "docker.io", "vault.internal"] {
             assert_eq!(
                 zone.find(external, within(Some("shop"))),
                 None,

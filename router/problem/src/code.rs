@@ -250,6 +250,9 @@ codes! {
     /// The resolver of Docker or Podman answers before Weft's, with the wrong container or with
     /// none.
     NameShadowed = "name-shadowed" [],
+    /// A container has looked up a name that ends in its own namespace, and that no container has.
+    /// Weft does not forward such a name, even if it is a public one.
+    NameWithheld = "name-withheld" [],
     /// Several projects have a name, and Docker answers it with the one that runs on this host.
     NamePartial = "name-partial" [doctor],
     /// A Docker container has a static address from which Weft also allocates, so it may not start

@@ -10,6 +10,7 @@ impl Node {
     pub fn handle_name_server(&mut self, event: weft_dns::Event, now: Instant) {
         match event {
             weft_dns::Event::State(result) => self.observed.name_server = Some(result),
+            weft_dns::Event::Hidden(names) => self.observed.hidden_names.add(names, now),
             weft_dns::Event::Refused(queries) => {
                 self.observed
                     .drops

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use weft_dns::{Client, Clients};
+use weft_dns::{Client, Clients, Reach};
 use weft_fastpath::SecondaryInterfaces;
 
 use super::PolicyEngine;
@@ -53,7 +53,8 @@ impl DnsClients {
                     .map(|address| address.addr().into())
                     .collect(),
                 spoof_check: attachment.spoof_check,
-                network: attachment.registration.network.clone(),
+                networks: attachment.registration.container_networks().to_vec(),
+                reach: Reach::of(&attachment.registration),
                 awaits_names: attachment.awaits_docker(),
                 awaits_policies: pod.is_some_and(|pod| !engine.knows(pod)),
                 namespace: namespace(&attachment.names)

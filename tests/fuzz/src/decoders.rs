@@ -6,7 +6,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use weft_api::{Attach, Request, Sensitive};
-use weft_dns::{Named, Reply, Scope, Transport, Zone};
+use weft_dns::{Named, Reach, Reply, Scope, Transport, Zone};
 use weft_gossip::golden::Golden;
 use weft_gossip::{PeerName, RawEntry, fuzz as gossip};
 use weft_router::entries::kinds::reencode;
@@ -66,7 +66,8 @@ pub(super) fn dns(bytes: &[u8]) {
             &zone,
             Scope {
                 namespace: Some("shop"),
-                network: Some("weft"),
+                networks: &["weft".to_owned()],
+                reach: Reach::Shared,
             },
             bytes,
             transport,

@@ -12,9 +12,9 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::{Event, Shared, Sockets, upstream};
-use crate::answer::{failure, refusal};
+use crate::answer::{failure, hidden_name, refusal};
 use crate::slots::Slots;
-use crate::{Reply, Scope, Transport};
+use crate::{Client, Reply, Transport};
 
 /// The read and write timeout of a TCP connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -24,6 +24,9 @@ const NAMES_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often the server reports refused queries, and checks that the bridge of its sockets still
 /// exists.
 const INTERVAL: Duration = Duration::from_secs(1);
+const HOUR: Duration = Duration::from_secs(3600);
+/// The most hidden names in one report.
+const HIDDEN_LIMIT: usize = 16;
 /// The maximum size of a UDP query, in bytes. Longer datagrams are truncated.
 const MAX_QUERY_SIZE: usize = 4096;
 
@@ -56,6 +59,8 @@ pub(super) async fn serve(
     let mut waiting = Tasks::new(shared.slots);
     let mut connections = Tasks::new(shared.slots.div_ceil(2));
     let mut check = tokio::time::interval(INTERVAL);
+    let mut hours = tokio::time::interval(HOUR);
+    hours.reset(); // The first tick would come at once.
     let mut buffer = vec![0; MAX_QUERY_SIZE];
     let mut is_accepting = true;
     loop {
@@ -79,6 +84,7 @@ pub(super) async fn serve(
                 // Without a slot the stream is dropped, which closes the connection.
                 try_spawn(&mut connections, shared, from.ip(), connection);
             }
+            _ = hours.tick() => shared.zone_mut().handle_hour(),
             _ = check.tick() => {
                 is_accepting = true;
                 if !is_same_bridge() {
@@ -91,6 +97,11 @@ pub(super) async fn serve(
                 losses.extend(connections.take_losses());
                 if !losses.is_empty() {
                     permit.send(Event::Refused(losses));
+                    continue;
+                }
+                let hidden = std::mem::take(&mut *shared.hidden());
+                if !hidden.is_empty() {
+                    permit.send(Event::Hidden(hidden));
                 }
             }
         }
@@ -134,16 +145,20 @@ fn try_spawn(
 
 /// Looks up a query in the zone, in the scope of its sender.
 fn reply(shared: &Shared, sender: IpAddr, query: &[u8], transport: Transport) -> Reply {
-    // The names are copied, so that the clients are not locked during the lookup.
-    let (namespace, network) = match shared.clients().get(sender) {
-        Some(client) => (client.namespace.clone(), client.network.clone()),
-        None => (None, None),
-    };
-    let scope = Scope {
-        namespace: namespace.as_deref(),
-        network: network.as_deref(),
-    };
-    crate::reply(&shared.zone(), scope, query, transport)
+    // The clients are not locked during the lookup.
+    let client = shared.clients().get(sender).cloned();
+    let scope = client.as_deref().map(Client::scope).unwrap_or_default();
+    let zone = shared.zone();
+    let reply = crate::reply(&zone, scope, query, transport);
+    if let Reply::Answer(response) = &reply
+        && let Some(name) = hidden_name(&zone, scope, response)
+    {
+        let mut hidden = shared.hidden();
+        if hidden.len() < HIDDEN_LIMIT {
+            hidden.insert(name);
+        }
+    }
+    reply
 }
 
 fn awaits_names(shared: &Shared, sender: IpAddr) -> bool {

@@ -90,7 +90,7 @@ mod tests {
         zone.replace(PeerName::from_u64(1), containers.to_vec());
         let scope = Scope {
             namespace: Some("shop"),
-            network: None,
+            ..Scope::default()
         };
         zone.find_nearest(name, scope)
             .map(|found| format!("{:?}", found.addresses).replace("10.32.0.", ""))
