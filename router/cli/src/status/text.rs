@@ -320,10 +320,27 @@ pub(super) fn attachments(status: &Status) -> String {
 /// nothing to Docker.
 fn docker_table(mut containers: Vec<&Attachment>) -> String {
     containers.sort_by_key(|container| &container.names);
-    let mut table = Table::new(["DOCKER CONTAINER", "ADDRESS", "STATE", "OTHER NAMES"]);
+    let mut table = Table::new([
+        "DOCKER CONTAINER",
+        "NETWORK",
+        "ADDRESS",
+        "STATE",
+        "OTHER NAMES",
+    ]);
     for container in containers {
+        let kind = if container.is_private {
+            " (private)"
+        } else {
+            ""
+        };
         table.row([
             container.display_name(),
+            or_nothing(
+                container
+                    .network
+                    .as_ref()
+                    .map(|name| format!("{name}{kind}")),
+            ),
             or_none(&spaced(&container.addresses)),
             container.state.to_string(),
             // The first name is the display name.

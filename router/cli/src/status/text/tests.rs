@@ -279,8 +279,10 @@ fn docker_containers_are_listed_by_their_service_names() {
         .map(str::to_owned)
         .to_vec();
     container.labels.insert("app".to_owned(), "web".to_owned());
-    let expected = "  DOCKER CONTAINER  ADDRESS       STATE  OTHER NAMES
-  web.shop          10.32.0.1/12  ok     shop-web-1.shop 0c97fabc4ac4.shop
+    container.network = Some("back".to_owned());
+    container.is_private = true;
+    let expected = "  DOCKER CONTAINER  NETWORK         ADDRESS       STATE  OTHER NAMES
+  web.shop          back (private)  10.32.0.1/12  ok     shop-web-1.shop 0c97fabc4ac4.shop
 
   CONTAINER  LABEL
   web.shop   app=web
