@@ -85,7 +85,7 @@ pub use firewall::host_rules::{HostRules, LocalPorts, Masquerade, PortLimits, Sp
 pub use firewall::io::{ConntrackCleaner, Firewall, ForwardChains, ForwardReport, OtherFirewalls};
 pub use firewall::leaks::LeakFilter;
 pub use firewall::tables::{
-    OwnTable, Stage, leak_table, permits_tables, policy_table, routing_tables, tables, vip_tables,
+    OwnTable, Stage, leak_table, permits_tables, policy_tables, routing_tables, tables, vip_tables,
 };
 pub use host::Needs;
 pub use host::UnderlayAddress;
@@ -113,7 +113,9 @@ pub use native::io::NativePath;
 pub use native::{NativeRouting, Nic};
 pub use policy::io::InterfaceDiscovery;
 pub use policy::secondary::{BridgePort, GatewayBridge, SecondaryInterface, SecondaryInterfaces};
-pub use policy::{Enforcement, Grant, Marks, Member, Permits, VIP_EXEMPTION};
+pub use policy::{
+    Enforcement, Grant, HostNetworks, Marks, Member, Permits, PrivatePort, VIP_EXEMPTION,
+};
 pub use problem::{Component, Problems};
 pub use subnets::io::RouteKeeper;
 pub use subnets::routing::{HostRouting, Reach};

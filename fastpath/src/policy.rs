@@ -7,7 +7,7 @@
 //! the port of every container that has no permit (see `permits` and `gateway`).
 //!
 //! A container is *isolated* if a network policy selects it. It gets its *permit* once its
-//! policies, if any, are in place.
+//! policies, if any, are in place. Docker's private networks use the same tables (see `networks`).
 //!
 //! ```text
 //! # from the address of each isolated container to its egress chain
@@ -79,6 +79,8 @@ use crate::drops::with_counters;
 use crate::names::{BridgeName, table_name};
 use crate::pipeline;
 pub use marks::Marks;
+use networks::Layout;
+pub use networks::{HostNetworks, PrivatePort};
 pub use permits::{Grant, Permits};
 use secondary::BridgePort;
 
@@ -95,6 +97,7 @@ mod icmp;
 pub(crate) mod io;
 mod marks;
 mod midstream;
+mod networks;
 pub(crate) mod permits;
 pub(crate) mod secondary;
 
@@ -123,13 +126,19 @@ pub struct Member {
 /// The desired policy enforcement. The default enforces nothing.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Enforcement {
-    /// The `inet` table for packets, and the `bridge` table for frames.
-    tables: Option<[Table; 2]>,
+    /// The `inet` table.
+    packets: Option<Table>,
+    /// The `bridge` table.
+    frames: Option<Table>,
     /// The endpoints that each selector's address set stands for, so that `move_address` can update
     /// the sets without compiling the policies again.
     members: Arc<conditions::SetMembers>,
     /// The host veths of the isolated containers.
     isolated: BTreeSet<String>,
+    /// The host veths that need the rules: those, and the ones on private networks.
+    restricted: BTreeSet<String>,
+    /// The sets of the private networks.
+    layout: Arc<Layout>,
     /// The number of policies, for log messages.
     policies: usize,
     bridge: BridgeName,
@@ -138,6 +147,8 @@ pub struct Enforcement {
     permits: Option<Permits>,
     /// Whether the tables of the router's previous run stay in the kernel.
     is_inherited: bool,
+    /// Whether its `bridge` table does.
+    keeps_frames: bool,
     /// Whether a flush of the ruleset must leave the filtering tables in place.
     is_protected: bool,
 }
@@ -177,14 +188,13 @@ impl<'a> Isolated<'a> {
 
 impl Enforcement {
     /// Builds the tables for the containers of this host, which `members` lists by host veth.
-    /// `ranges` are the networks of all containers.
     ///
     /// `backends` are the VIP backends on other hosts. This host enforces their ingress policies on
     /// the connections that it forwards to them, because SNAT hides the client address from the
     /// backend's host.
     pub fn new(
         bridge: &BridgeName,
-        ranges: &[IpNet],
+        networks: &HostNetworks,
         policies: &Policies,
         members: &BTreeMap<String, Member>,
         backends: &[Member],
@@ -206,19 +216,34 @@ impl Enforcement {
         chains.assign(&mut elsewhere, Direction::Ingress);
         isolated.append(&mut elsewhere);
         isolated.retain(|one| !one.chains.is_empty());
-        if isolated.is_empty() {
+        let layout = Layout::new(networks);
+        if isolated.is_empty() && !layout.has_frames() {
             return Self::default();
         }
-        let (chains, set_members) = chains.finish();
-        let packets = packets_table(bridge, ranges, members, &isolated, chains);
+
+        let (mut chains, set_members) = chains.finish();
+        let lookups = Lookups {
+            has_networks: layout.has_packets(),
+        };
+        if lookups.has_networks {
+            layout.add_to_packets(&mut chains, networks);
+        }
+        let ranges = &networks.cluster.ranges;
+        let mut packets = (lookups.has_networks || !isolated.is_empty())
+            .then(|| packets_table(bridge, ranges, members, &isolated, lookups, chains));
+        let mut frames = frames::table(bridge, &isolated, networks, &layout);
+        layout.fill(&networks.cluster, packets.as_mut(), &mut frames);
+
+        let ports = isolated.iter().filter_map(|one| one.port);
+        let isolated: BTreeSet<String> = ports.map(str::to_owned).collect();
+        let private = networks.private.keys();
         Self {
-            tables: Some([packets, frames::table(bridge, &isolated)]),
+            packets,
+            frames: Some(frames),
             members: Arc::new(set_members),
-            isolated: isolated
-                .iter()
-                .filter_map(|one| one.port)
-                .map(str::to_owned)
-                .collect(),
+            restricted: isolated.iter().chain(private).cloned().collect(),
+            isolated,
+            layout: Arc::new(layout),
             policies: policies.policies.len(),
             bridge: bridge.clone(),
             marks: marks.clone(),
@@ -234,7 +259,7 @@ impl Enforcement {
         let mut changed = 0;
         for (name, members) in Arc::clone(&self.members).iter() {
             let belongs = endpoints.iter().any(|endpoint| members.contains(endpoint));
-            let is_outdated = self.tables.as_ref().is_some_and(|[packets, _]| {
+            let is_outdated = self.packets.as_ref().is_some_and(|packets| {
                 let set = &packets.sets[name];
                 set.key == IpVersion::of(address).key()
                     && set.elements.contains(&element) != belongs
@@ -242,7 +267,7 @@ impl Enforcement {
             if !is_outdated {
                 continue;
             }
-            if let Some([packets, _]) = &mut Arc::make_mut(self).tables
+            if let Some(packets) = &mut Arc::make_mut(self).packets
                 && let Some(set) = packets.sets.get_mut(name)
             {
                 changed += 1;
@@ -258,7 +283,9 @@ impl Enforcement {
 
     /// Whether both would write the same rules, sets and permits.
     pub fn has_same_tables(&self, other: &Self) -> bool {
-        self.tables == other.tables && self.permits == other.permits
+        self.packets == other.packets
+            && self.frames == other.frames
+            && self.permits == other.permits
     }
 
     /// Closes every container port that `permits` does not list.
@@ -291,6 +318,16 @@ impl Enforcement {
         }
     }
 
+    /// Keeps the `bridge` table of the router's previous run, which knows the private networks of
+    /// other hosts.
+    #[must_use]
+    pub fn with_inherited_frames(self) -> Self {
+        Self {
+            keeps_frames: true,
+            ..self
+        }
+    }
+
     /// Whether this is the state that [`Self::inherited`] returns.
     pub fn is_inherited(&self) -> bool {
         self.is_inherited
@@ -309,13 +346,13 @@ impl Enforcement {
     /// Returns the `inet` table to write, with a fresh conntrack mark for cached verdicts. `None`
     /// if there is nothing to enforce.
     pub fn packets_to_write(&self) -> Option<Table> {
-        let [packets, _] = self.tables.as_ref()?;
+        let packets = self.packets.as_ref()?;
         Some(self.marks.add_to(packets, &self.bridge))
     }
 
     /// Whether no rule evaluates packets. Ports without a permit may still be closed.
     pub fn is_empty(&self) -> bool {
-        self.tables.is_none() && !self.is_inherited
+        self.packets.is_none() && !self.is_inherited
     }
 
     /// Whether policies isolate the container with this host veth. If so, attaching it requires the
@@ -334,7 +371,7 @@ impl Enforcement {
     pub(crate) fn plan_packets(&self, found: Option<&Table>) -> Vec<TableChange> {
         // Compare before calling `packets_to_write`: it takes a new mark each time, so its table
         // would always differ from `found`.
-        if let Some([wanted, _]) = &self.tables
+        if let Some(wanted) = &self.packets
             && let Some(found) = found
             && self.marks.is_written(found, wanted, &self.bridge)
         {
@@ -346,11 +383,10 @@ impl Enforcement {
     /// Returns the changes that bring the `bridge` table to the desired state; none if it is up to
     /// date.
     pub(crate) fn plan_frames(&self, found: Option<&Table>) -> Vec<TableChange> {
-        self.plan(
-            self.tables.as_ref().map(|[_, frames]| frames),
-            found,
-            FRAMES,
-        )
+        if self.keeps_frames {
+            return Vec::new();
+        }
+        self.plan(self.frames.as_ref(), found, FRAMES)
     }
 
     /// Returns the changes that bring the table of permits to the desired state, as far as `grant`
@@ -364,7 +400,13 @@ impl Enforcement {
         if self.is_inherited {
             return Vec::new();
         }
-        permits::plan(self.permits.as_ref(), &self.isolated, grant, bridge, found)
+        permits::plan(
+            self.permits.as_ref(),
+            &self.restricted,
+            grant,
+            bridge,
+            found,
+        )
     }
 
     /// Returns the changes that bring the permits on Docker's gateway bridge to the desired state,
@@ -377,7 +419,7 @@ impl Enforcement {
             .permits
             .as_ref()
             .and_then(|permits| permits.gateway.as_ref());
-        gateway::plan(wanted, &self.isolated, grant, found)
+        gateway::plan(wanted, &self.restricted, grant, found)
     }
 
     fn plan(
@@ -423,6 +465,7 @@ fn packets_table(
     ranges: &[IpNet],
     members: &BTreeMap<String, Member>,
     isolated: &[Isolated<'_>],
+    lookups: Lookups,
     mut table: Table,
 ) -> Table {
     let mut forward = vec![
@@ -438,8 +481,8 @@ fn packets_table(
 
     table.add_chain(EVALUATE, Chain::regular(evaluate()));
     for sender in End::ALL {
-        let mut rules = Vec::from(look_up(Direction::Egress, sender));
-        rules.extend(look_up(Direction::Ingress, sender));
+        let mut rules = lookups.rules(Direction::Egress, sender);
+        rules.extend(lookups.rules(Direction::Ingress, sender));
         table.add_chain(sender.chain(), Chain::regular(rules));
     }
     for kind in PacketKind::ALL {
@@ -455,8 +498,8 @@ fn packets_table(
         table.add_set(ip.name("itself"), itself(isolated, ip));
     }
     hairpin::add_to(&mut table);
-    icmp::add_to(&mut table, ranges);
-    midstream::add_to(&mut table);
+    icmp::add_to(&mut table, ranges, lookups);
+    midstream::add_to(&mut table, lookups);
 
     let mut output = host::add_to(&mut table, isolated);
     if isolated.iter().any(|one| one.port.is_none()) {
@@ -482,16 +525,28 @@ fn evaluate() -> Vec<Rule> {
     rules
 }
 
-/// Returns the rules that look up a container's policy chain by address and jump to it. Egress uses
-/// the client's address, and ingress the server's.
-fn look_up(direction: Direction, sender: End) -> [Rule; 2] {
-    let name = direction.as_str();
-    IpVersion::ALL.map(|ip| {
-        let kind = PacketKind { ip, sender };
-        Rule::new(name)
-            .nfproto(ip)
-            .vmap(kind.address(End::own(direction)), &kind.name(name))
-    })
+/// The verdict maps that lead from a container's address to its chains.
+#[derive(Clone, Copy)]
+struct Lookups {
+    has_networks: bool,
+}
+
+impl Lookups {
+    /// Returns the rules that jump to the chain of a container's networks, and then to that of its
+    /// policies. Egress uses the client's address, and ingress the server's.
+    fn rules(self, direction: Direction, sender: End) -> Vec<Rule> {
+        let networks = self.has_networks.then(|| networks::map(direction));
+        let mut rules = Vec::new();
+        for name in networks.as_deref().into_iter().chain([direction.as_str()]) {
+            rules.extend(IpVersion::ALL.map(|ip| {
+                let kind = PacketKind { ip, sender };
+                Rule::new(name)
+                    .nfproto(ip)
+                    .vmap(kind.address(End::own(direction)), &kind.name(name))
+            }));
+        }
+        rules
+    }
 }
 
 /// Builds the verdict map from container addresses to chains. If two containers share an address,
@@ -514,10 +569,19 @@ fn map(isolated: &[Isolated<'_>], direction: Direction, kind: PacketKind) -> Set
     Set::chains(kind.ip.key(), elements.collect())
 }
 
-/// Returns the keys of the `inet` table's ingress maps.
+/// Returns the keys of the `inet` table's ingress maps for policies.
 pub(crate) fn isolated_addresses(table: &Table) -> impl Iterator<Item = IpAddr> {
-    let names = PacketKind::ALL.map(|kind| kind.name(Direction::Ingress.as_str()));
-    let maps = names.into_iter().filter_map(|name| table.sets.get(&name));
+    keys(table, Direction::Ingress.as_str().to_owned())
+}
+
+/// Returns the keys of its ingress maps for private networks.
+pub(crate) fn private_addresses(table: &Table) -> impl Iterator<Item = IpAddr> {
+    keys(table, networks::map(Direction::Ingress))
+}
+
+fn keys(table: &Table, map: String) -> impl Iterator<Item = IpAddr> {
+    let names = PacketKind::ALL.into_iter().map(move |kind| kind.name(&map));
+    let maps = names.filter_map(|name| table.sets.get(&name));
     let elements = maps.flat_map(|map| map.elements.iter());
     elements.filter_map(|element| {
         let Element::Chain(address, _) = element else {

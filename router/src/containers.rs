@@ -35,6 +35,7 @@ mod request;
 pub(crate) mod reservations;
 pub(crate) mod schema;
 mod serving;
+mod siblings;
 mod snat;
 mod stopped;
 

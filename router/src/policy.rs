@@ -17,6 +17,9 @@
 //! are behind. It fails closed only where it lacks the policies or a container's identity: a
 //! container has no network until `permits` has admitted it.
 //!
+//! Docker's private networks are enforced by the same rules and permits (`networks`). They are not
+//! among the resolved policies, so they count towards no limit of those.
+//!
 //! Containers that no policy can tell apart share an *identity*. An *endpoint* here is what a
 //! policy selects, such as a local container or an identity, given as an index into
 //! `Policies::endpoints`. A *backend* is a container on another host to which this host forwards
@@ -33,6 +36,7 @@ mod journal;
 mod kubernetes;
 mod lagging;
 mod leases;
+pub(crate) mod networks;
 mod others;
 mod permits;
 mod reference;
@@ -48,10 +52,14 @@ use std::time::Instant;
 
 use ipnet::IpNet;
 use weft_api::{ApiError, ContainerLabels, PodName, PolicyUpdate};
-use weft_fastpath::{BridgeName, Enforcement, Marks, Member, Permits, SecondaryInterfaces};
+use weft_fastpath::{
+    BridgeName, Enforcement, HostNetworks, Marks, Member, Permits, SecondaryInterfaces,
+};
 use weft_gossip::{CatchUp, ClusterEntries, Mesh, PeerName};
 use weft_ipam::arbiter::Timestamp;
-use weft_policy::{Direction, Node, PodIndex, Policies, fit_into_kernel};
+use weft_policy::{
+    Direction, Membership, Node, PodIndex, Policies, fit_into_kernel, mark_image_labels,
+};
 
 use crate::config::Settings;
 use crate::containers::Containers;
@@ -67,6 +75,7 @@ pub(crate) use exemptions::{Exemption, Exemptions};
 pub use journal::JournalWrite;
 use kubernetes::Kubernetes;
 pub(crate) use lagging::Lagging;
+use networks::NetworkTracker;
 pub(crate) use permits::Wait;
 use permits::{Admission, Endpoints, Identification};
 pub(crate) use resolved::Outcome;
@@ -88,6 +97,9 @@ pub(crate) struct PolicyEngine {
     /// Whether the cluster has ever had a policy. From then on, every container needs a permit.
     had_policy: bool,
     exemptions: Exemptions,
+    networks: NetworkTracker,
+    /// Whether a local container may have joined a private network since the last update.
+    may_have_joined: bool,
     /// The addresses that have become or ceased to be backends, until the rules follow.
     changed_backends: BTreeSet<IpAddr>,
     /// Whether the kernel has the rules for the saved policies, and gossip has yet to deliver the
@@ -139,6 +151,8 @@ pub struct PolicyStart {
     pub has_rules: bool,
     /// The addresses whose ingress those rules evaluate.
     pub isolated: BTreeSet<IpAddr>,
+    /// The addresses that they keep on private networks.
+    pub private: BTreeSet<IpAddr>,
 }
 
 /// All containers that policies can select.
@@ -168,7 +182,9 @@ impl<'a> Workloads<'a> {
         let local = |attachment: &Attachment| LocalContainer {
             id: attachment.key.id.clone(),
             names: attachment.names.iter().cloned().collect(),
-            labels: attachment.labels.clone(),
+            further_names: containers.sibling_names(attachment).further,
+            labels: mark_image_labels(&attachment.labels, &attachment.image_labels),
+            membership: networks::membership(&attachment.registration),
             pod: attachment.pod_name().cloned(),
             host_veth: attachment.key.host_veth(settings),
             addresses: containers.all_addresses(attachment),
@@ -216,7 +232,11 @@ impl<'a> Workloads<'a> {
 struct LocalContainer {
     id: String,
     names: Vec<String>,
+    /// The names that it has only on its other networks.
+    further_names: Box<[String]>,
+    /// Those of its image are marked.
     labels: ContainerLabels,
+    membership: Option<Arc<Membership>>,
     /// The container's Kubernetes pod name, if it is a pod.
     pod: Option<PodName>,
     /// The name of the container's host veth.
@@ -249,6 +269,7 @@ impl PolicyEngine {
         let applied =
             AppliedPolicies::restore(fallbacks, isolation.as_deref(), mesh.cluster_entries());
         let mut engine = Self {
+            networks: NetworkTracker::new(start.private),
             // Permits in the kernel prove a policy even if the state file was lost.
             had_policy: had_policy || start.stamp.is_some() || kubernetes.unreadable.is_some(),
             kubernetes,
@@ -266,8 +287,7 @@ impl PolicyEngine {
         // A host without rules has nothing to keep.
         engine.may_inherit = start.has_rules
             && engine.missing_applied.is_none()
-            && start.stamp == Some(engine.stamp())
-            && !engine.applied.is_empty()
+            && start.stamp == engine.stamp()
             && !engine.kubernetes.is_in_use();
         engine
     }
@@ -278,9 +298,10 @@ impl PolicyEngine {
     }
 
     /// Returns the part of the hash that is kept in the kernel, by which the next run recognizes
-    /// the rules of its saved policies.
-    fn stamp(&self) -> u32 {
-        u32::try_from(self.hash >> 32).expect("32 bits")
+    /// the rules of its saved policies. `None` if the cluster has never had a policy.
+    fn stamp(&self) -> Option<u32> {
+        let stamp = u32::try_from(self.hash >> 32).expect("32 bits");
+        self.had_policy.then_some(stamp)
     }
 
     /// Returns the policy state to write to the state file.
@@ -354,6 +375,7 @@ impl PolicyEngine {
                 self.published.enforced
             },
             has_unreadable: !self.applied.are_readable(),
+            knows_networks: true,
         };
         if self.published != state {
             self.published = state;
@@ -418,11 +440,18 @@ impl PolicyEngine {
 
     /// Notes that local containers, their interfaces or their resolvers have changed.
     pub(crate) fn containers_changed(&mut self) {
-        self.changed |= self.had_policy;
+        self.changed |= self.had_policy || self.exemptions.has_egress || self.has_networks();
+        self.may_have_joined = true;
+    }
+
+    /// Whether the cluster had a private network at the last update.
+    fn has_networks(&self) -> bool {
+        !self.resolved.networks.members.is_empty()
     }
 
     /// Follows a change of the containers on another host.
     pub(crate) fn remote_containers_changed(&mut self, difference: &Difference) {
+        self.networks.remote_containers_changed(difference);
         self.applied.remote.update(difference);
         self.changed |= self.applied.remote.identities.is_changed();
     }
@@ -430,6 +459,7 @@ impl PolicyEngine {
     /// Notes that the records of these peers, or their reachability, have changed.
     pub(crate) fn peers_changed(&mut self, changed: &BTreeSet<PeerName>) {
         self.kubernetes.peers_changed(changed);
+        self.networks.peers_changed(changed);
     }
 
     /// Applies an update from `weft-kube`, whose `policies` are readable. Returns whether the state
@@ -484,6 +514,7 @@ impl PolicyEngine {
     /// Sets the exemptions for traffic that arrives through VIPs.
     pub(crate) fn set_exemptions(&mut self, exemptions: &Exemptions) {
         let before = std::mem::replace(&mut self.exemptions, exemptions.clone());
+        self.changed |= before.has_egress != exemptions.has_egress;
         if before.is_published != exemptions.is_published || before.trusted != exemptions.trusted {
             self.containers_changed();
         } else if self.may_inherit {
@@ -516,10 +547,13 @@ impl PolicyEngine {
     pub(crate) fn enforcement(&self) -> Arc<Enforcement> {
         // Empty rules need not wait for gossip, unless a VIP port is published: they may then be
         // empty only because its remote backends are still unknown.
-        let inherits =
-            self.may_inherit && (!self.enforcement.is_empty() || self.exemptions.is_published);
-        if inherits {
+        let may_lack_backends = self.exemptions.is_published && !self.applied.is_empty();
+        if !self.may_inherit {
+            self.enforcement.clone()
+        } else if !self.enforcement.is_empty() || may_lack_backends {
             Arc::new(Enforcement::inherited())
+        } else if self.applied.is_empty() {
+            Arc::new(Enforcement::clone(&self.enforcement).with_inherited_frames())
         } else {
             self.enforcement.clone()
         }
@@ -528,6 +562,42 @@ impl PolicyEngine {
     /// Whether an input has changed since the last [`Self::update`].
     pub(crate) fn is_changed(&self) -> bool {
         self.changed
+    }
+
+    /// Brings the members of networks up to date, unless that needs an [`Self::update`]. Returns
+    /// whether a set in the kernel has changed.
+    pub(crate) fn move_members(
+        &mut self,
+        containers: &Containers,
+        names: &NameIndex,
+        network: &Network,
+    ) -> bool {
+        let hosts_have_changed = self.networks.follow_hosts(network);
+        let moves = self.networks.take_moves(names);
+        let may_have_joined = std::mem::take(&mut self.may_have_joined);
+        if !self.has_networks() {
+            let mut local = containers.iter().map(|one| &one.registration);
+            self.changed |= moves.values().flatten().any(|member| member.is_private)
+                || (may_have_joined && local.any(|one| one.private_network().is_some()));
+            return false;
+        }
+        let local = &self.resolved.local;
+        self.changed |= hosts_have_changed || moves.keys().any(|address| local.contains(address));
+        if self.changed || moves.is_empty() {
+            return false;
+        }
+
+        let mut elements = 0;
+        let members = &mut self.resolved.networks.members;
+        for (address, after) in moves {
+            let before = members.remove(&address);
+            elements += self
+                .enforcement
+                .move_member(address, before.as_deref(), after.as_deref());
+            members.extend(after.map(|after| (address, after)));
+        }
+        self.changed = !self.resolved.networks.has_private();
+        elements > 0
     }
 
     /// Brings the addresses of remote containers up to date, unless that needs an [`Self::update`].
@@ -647,19 +717,19 @@ impl PolicyEngine {
         let enforced = members.values().chain(&backends);
         fit_into_kernel(&mut policies, enforced.flat_map(|one| &one.endpoints));
         let aliases = others::aliases(&workloads.here, &members);
-        // Only the kernel's copy of the policies gets the VIP exemptions and the aliases.
+        let proxies = docker::proxies(workloads);
+        let networks = self.networks.collect(workloads, &self.exemptions);
+        // Only the kernel's copy of the policies gets the VIP exemptions, the proxies and the
+        // aliases.
         let mut open = self.exemptions.open(&policies);
+        if !proxies.is_empty() {
+            open.to_mut().hide_proxies(&proxies);
+        }
         if !aliases.is_empty() {
             open.to_mut().add_aliases(&aliases);
         }
-        let enforcement = Enforcement::new(
-            bridge,
-            &workloads.ranges,
-            &open,
-            &members,
-            &backends,
-            &self.marks,
-        );
+        let enforcement =
+            Enforcement::new(bridge, &networks, &open, &members, &backends, &self.marks);
 
         // Collect the results that the CLI and `weft doctor` report.
         let restricted_dns = docker::restricted_dns(&workloads.here, &policies, &members);
@@ -679,14 +749,22 @@ impl PolicyEngine {
             .into_iter()
             .filter_map(|backend| Some((*backend.addresses.first()?, backend.endpoints)));
         let permitted = members.keys().cloned().collect();
-        let permits = self
-            .had_policy
-            .then(|| self.permits(members, &closed, workloads));
+        let HostNetworks {
+            cluster, private, ..
+        } = networks;
+        let needs_permits = self.had_policy
+            || !private.is_empty()
+            || (self.exemptions.has_egress && workloads.has_docker);
+        let permits = needs_permits.then(|| self.permits(members, &closed, workloads));
         // Protected tables survive `nft flush ruleset`. That matters even if no container here is
         // isolated, because the policies on other hosts rely on this host's anti-spoofing.
-        let is_protected = self.had_policy && !(self.is_empty() && closed.is_empty());
+        let is_protected =
+            cluster.has_private() || (self.had_policy && !(self.is_empty() && closed.is_empty()));
         let resolved = Resolved {
             policies: Arc::new(policies),
+            networks: cluster,
+            private: private.len(),
+            proxies,
             aliases,
             local: local.copied().collect(),
             backends: backends.collect(),
@@ -713,6 +791,8 @@ impl PolicyEngine {
             kubernetes: &self.kubernetes,
             applied: &self.applied,
             has_policies: !self.is_empty(),
+            has_egress: self.exemptions.has_egress,
+            networks: &self.networks,
         };
         let mut members = BTreeMap::new();
         let mut closed = Vec::new();
@@ -737,17 +817,27 @@ impl PolicyEngine {
         (members, closed)
     }
 
-    /// Returns the permits for the kernel. A cluster that has never had a policy needs none.
+    /// Returns the permits for the kernel.
     fn permits(
         &self,
         members: BTreeMap<String, Member>,
         closed: &[Closed],
         workloads: &Workloads<'_>,
     ) -> Permits {
+        // Networks restrict nothing on other bridges, so a container's ports there stay open.
+        let mut closed = closed.iter().filter(|one| one.wait != Wait::Networks);
+        // So do they while a running container joins a further network.
+        let open = members.values().flat_map(|member| &member.other_ports);
+        let open: BTreeSet<&String> = open.map(|port| &port.host_veth).collect();
         let closed_elsewhere = closed
-            .iter()
-            .flat_map(|one| others::ports(workloads.others, &one.host_veth));
-        let may_restrict = !self.is_empty() || self.missing_applied.is_some() || !closed.is_empty();
+            .clone()
+            .flat_map(|one| others::ports(workloads.others, &one.host_veth))
+            .filter(|port| !open.contains(port))
+            .collect();
+        let may_restrict = !self.is_empty()
+            || self.exemptions.has_egress
+            || (self.had_policy && self.missing_applied.is_some())
+            || closed.next().is_some();
         // Closing a shared gateway bridge would cut off containers that are not on a Weft network.
         let closes_gateway =
             workloads.has_docker && may_restrict && !workloads.others.gateway_bridge.is_shared;
@@ -755,8 +845,8 @@ impl PolicyEngine {
         Permits {
             ports: members.into_keys().collect(),
             gateway,
-            closed_elsewhere: closed_elsewhere.collect(),
-            stamp: Some(self.stamp()),
+            closed_elsewhere,
+            stamp: self.stamp(),
         }
     }
 }

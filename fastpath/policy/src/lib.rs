@@ -58,7 +58,8 @@
 //! resolve    objects → model
 //! identity   the classes of pods that no policy can tell apart
 //! addresses  the addresses of the endpoints, and their changes
-//! aliases    a container's addresses on other bridges
+//! aliases    a container's addresses on other bridges, and that of docker-proxy
+//! networks   Docker's private networks
 //! leases     which pod has an address, by the API server and by gossip
 //! budget     limits on the CPU time and memory spent on resolving
 //! cost       limits on the size of the nftables ruleset
@@ -82,6 +83,7 @@ mod label;
 mod leases;
 mod manifest;
 mod model;
+mod networks;
 mod object;
 mod resolve;
 mod selector;
@@ -103,6 +105,7 @@ pub use model::{
     Action, Direction, Endpoint, Group, Peers, Policies, Policy, PortSet, Ports, Protocol, Rule,
     Tier,
 };
+pub use networks::{Membership, Networks};
 pub use object::{Kind, Labels, NamedPort, Object, Objects, Pod, labels};
 
 #[cfg(test)]

@@ -357,6 +357,13 @@ impl Firewall {
         table.iter().flat_map(policy::isolated_addresses).collect()
     }
 
+    /// Returns the local addresses that the kernel keeps on private networks; none after an error.
+    pub fn private_addresses(&self) -> BTreeSet<IpAddr> {
+        let found = self.table_in_effect(&policy::packets_table_id(&self.bridge));
+        let table = found.ok().flatten();
+        table.iter().flat_map(policy::private_addresses).collect()
+    }
+
     /// Returns the [stamp](crate::Permits::stamp) of the permits in the kernel, if there is one.
     pub fn stamp(&self) -> Option<u32> {
         for element in self.elements_of_permits(permits::STAMP) {

@@ -71,13 +71,8 @@ pub fn tables<'a>(
             move |found| filter::plan_table(filter, found),
         ),
         leak_table(bridge, &rules.leaks),
-        policy_table(bridge, enforcement),
-        table(
-            Component::Policies,
-            policy::frames_table_id(bridge),
-            |found| enforcement.plan_frames(found),
-        ),
     ];
+    all.extend(policy_tables(bridge, enforcement));
     all.extend(routing_tables(bridge, rules));
     all.extend(tables_of_host_rules(
         bridge,
@@ -125,14 +120,21 @@ pub fn leak_table<'a>(bridge: &BridgeName, filter: &'a LeakFilter) -> OwnTable<'
     }
 }
 
-/// Returns the table that evaluates packets. No other policy table has the addresses of remote
-/// containers.
-pub fn policy_table<'a>(bridge: &BridgeName, enforcement: &'a Enforcement) -> OwnTable<'a> {
-    table(
-        Component::Policies,
-        policy::packets_table_id(bridge),
-        |found| enforcement.plan_packets(found),
-    )
+/// Returns the tables that evaluate packets and frames. No other policy table has the addresses of
+/// remote containers.
+pub fn policy_tables<'a>(bridge: &BridgeName, enforcement: &'a Enforcement) -> [OwnTable<'a>; 2] {
+    [
+        table(
+            Component::Policies,
+            policy::packets_table_id(bridge),
+            |found| enforcement.plan_packets(found),
+        ),
+        table(
+            Component::Policies,
+            policy::frames_table_id(bridge),
+            |found| enforcement.plan_frames(found),
+        ),
+    ]
 }
 
 /// Returns the tables that have the backends and the egress clients of VIPs.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use weft_nftables::{Element, Key, Set};
 
-use super::Enforcement;
+use super::{Enforcement, networks};
 
 impl Enforcement {
     /// Adds a backend that has the same endpoints and IP version as the present backend `replica`.
@@ -32,20 +32,20 @@ impl Enforcement {
         like: IpAddr,
         edit: fn(&mut Set, Element),
     ) -> usize {
-        let Some([packets, _]) = &self.tables else {
+        let Some(packets) = &self.packets else {
             return 0;
         };
-        // The sets of groups follow every remote address, in `move_address`.
+        // The sets of groups and of networks follow every remote address by themselves.
         let sets = packets
             .sets
             .iter()
-            .filter(|(name, _)| !self.members.contains_key(*name));
+            .filter(|(name, _)| !self.members.contains_key(*name) && !networks::has_set(name));
         let edits: Vec<(String, Element)> = sets
             .filter_map(|(name, set)| Some((name.clone(), element_like(set, address, like)?)))
             .collect();
         let count = edits.len();
         for (name, element) in edits {
-            if let Some([packets, _]) = &mut Arc::make_mut(self).tables
+            if let Some(packets) = &mut Arc::make_mut(self).packets
                 && let Some(set) = packets.sets.get_mut(&name)
             {
                 edit(set, element);

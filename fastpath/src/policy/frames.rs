@@ -28,7 +28,7 @@
 //!   ether type != ip ether type != ip6 ether type != arp iifname @senders counter drop
 //!   # also for `oifname @ports`
 //!   ether type arp @nh,368,8 >= 0 iifname @senders counter drop
-//!   oifname != @ports accept
+//!   oifname != @ports accept                  # or `goto networks` (see `networks`)
 //!   ether type ip6 meta l4proto icmpv6 ip6 daddr ff02::/16 counter drop
 //!   ether type ip  counter drop
 //!   ether type ip6 counter drop
@@ -53,6 +53,7 @@ use weft_nftables::{Element, IpVersion, Key, Rule, RuleBuilder, Set, Table};
 use weft_policy::Direction;
 use weft_problem::DropReason;
 
+use super::networks::{self, HostNetworks, Layout};
 use super::{Isolated, icmp};
 use crate::drops::{Blame, DropExt as _, with_counters};
 use crate::names::BridgeName;
@@ -62,8 +63,13 @@ const PORTS: &str = "ports";
 const SENDERS: &str = "senders";
 const OTHERS: &str = "others";
 
-/// Builds the `bridge` table for the isolated containers.
-pub(super) fn table(bridge: &BridgeName, isolated: &[Isolated<'_>]) -> Table {
+/// Builds the `bridge` table for the isolated containers and the private networks.
+pub(super) fn table(
+    bridge: &BridgeName,
+    isolated: &[Isolated<'_>],
+    networks: &HostNetworks,
+    layout: &Layout,
+) -> Table {
     let receivers = || {
         isolated
             .iter()
@@ -82,6 +88,8 @@ pub(super) fn table(bridge: &BridgeName, isolated: &[Isolated<'_>]) -> Table {
     table.add_set(OTHERS, Set::interfaces(other_ports));
     for ip in IpVersion::ALL {
         let own = receivers().flat_map(|one| one.ports().map(|port| (port, &one.member.addresses)));
+        let private = networks.private.iter();
+        let own = own.chain(private.map(|(name, port)| (name.clone(), &port.addresses)));
         table.add_set(ip.name("own"), with_addresses(ip, own));
         // Allow all of a container's addresses on its secondary ports: replies to VIP clients
         // follow the default route, but carry the container's Weft address as their source.
@@ -94,7 +102,15 @@ pub(super) fn table(bridge: &BridgeName, isolated: &[Isolated<'_>]) -> Table {
         table.add_set(ip.name("sources"), with_addresses(ip, sources));
     }
 
-    table.add_chain("forward", pipeline::POLICY_FRAMES.with(forward(bridge)));
+    let not_isolated = Rule::new("not isolated").oifname_not_in(PORTS);
+    let not_isolated = if layout.has_frames() {
+        layout.add_to_frames(&mut table, networks, bridge);
+        not_isolated.goto(networks::FRAMES)
+    } else {
+        not_isolated.accept()
+    };
+    let forward = forward(bridge, not_isolated);
+    table.add_chain("forward", pipeline::POLICY_FRAMES.with(forward));
     if others().next().is_some() {
         table.add_chain("prerouting", pipeline::POLICY_FRAMES_IN.with(prerouting()));
     }
@@ -119,7 +135,7 @@ pub(super) fn with_addresses<'a>(
     Set::new(key, pairs.collect())
 }
 
-fn forward(bridge: &BridgeName) -> Vec<Rule> {
+fn forward(bridge: &BridgeName, not_isolated: Rule) -> Vec<Rule> {
     vec![
         Rule::new("uplink")
             .starts_with(OIFNAME, bridge.uplinks())
@@ -149,7 +165,7 @@ fn forward(bridge: &BridgeName) -> Vec<Rule> {
             .iifname_in(SENDERS)
             .drop_counted(Blame::InputPort),
         // What a container with isolated ingress may not receive.
-        Rule::new("not isolated").oifname_not_in(PORTS).accept(),
+        not_isolated,
         Rule::new(DropReason::PolicyLongArp)
             .with(is_long_arp)
             .drop_counted(Blame::OutputPort),
@@ -169,7 +185,7 @@ fn forward(bridge: &BridgeName) -> Vec<Rule> {
     ]
 }
 
-fn is_neither_ip_nor_arp(rule: RuleBuilder) -> RuleBuilder {
+pub(super) fn is_neither_ip_nor_arp(rule: RuleBuilder) -> RuleBuilder {
     rule.ether_type_not(IPV4)
         .ether_type_not(IPV6)
         .ether_type_not(ARP)

@@ -19,7 +19,7 @@ use weft_nftables::protocol::{ICMP, ICMPV6};
 use weft_nftables::{Chain, CtDirection, IpVersion, Rule, RuleBuilder, Set, Table, state};
 use weft_policy::Direction;
 
-use super::{BRIDGES, End, look_up};
+use super::{BRIDGES, End, Lookups};
 
 /// The ICMPv6 types of neighbour solicitations and advertisements (RFC 4861).
 const SOLICITATION: u8 = 135;
@@ -84,9 +84,9 @@ pub(super) fn is_to_link_local_group(rule: RuleBuilder) -> RuleBuilder {
 
 /// Adds the chains that evaluate ICMP errors, and their sets. `ranges` are the networks of the
 /// containers.
-pub(super) fn add_to(table: &mut Table, ranges: &[IpNet]) {
+pub(super) fn add_to(table: &mut Table, ranges: &[IpNet], lookups: Lookups) {
     for ip in IpVersion::ALL {
-        table.add_chain(ip.name(ERROR), Chain::regular(errors(ip, ranges)));
+        table.add_chain(ip.name(ERROR), Chain::regular(errors(ip, ranges, lookups)));
         table.add_set(ip.name(ERROR), Set::dynamic(ip.pair(), 1, PAIRS));
     }
 }
@@ -99,7 +99,7 @@ pub(super) fn add_to(table: &mut Table, ranges: &[IpNet]) {
 ///
 /// The chain always ends in a verdict. If it returned, the caller would mark the related connection
 /// as allowed.
-fn errors(ip: IpVersion, ranges: &[IpNet]) -> Vec<Rule> {
+fn errors(ip: IpVersion, ranges: &[IpNet], lookups: Lookups) -> Vec<Rule> {
     let directions = [CtDirection::Original, CtDirection::Reply];
     let expected = ip.name(ERROR);
 
@@ -126,9 +126,9 @@ fn errors(ip: IpVersion, ranges: &[IpNet]) -> Vec<Rule> {
     );
 
     // "Packet too big" stands between the two lookups, so that only egress policies apply to it.
-    rules.extend(look_up(Direction::Egress, End::Client));
+    rules.extend(lookups.rules(Direction::Egress, End::Client));
     rules.extend(directions.map(|direction| accept_too_big(ip, direction, ranges)));
-    rules.extend(look_up(Direction::Ingress, End::Client));
+    rules.extend(lookups.rules(Direction::Ingress, End::Client));
     rules.push(Rule::new("allowed").accept());
     rules
 }

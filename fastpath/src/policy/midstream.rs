@@ -21,7 +21,7 @@ use weft_nftables::protocol::{TCP, UDP};
 use weft_nftables::{Chain, Element, Key, Rule, Set, Table, state};
 use weft_policy::Direction;
 
-use super::{End, look_up};
+use super::{End, Lookups};
 use crate::pipeline;
 
 /// The TCP flags SYN and ACK.
@@ -68,11 +68,11 @@ pub(super) fn label_rules() -> Vec<Rule> {
 
 /// Adds the chain that evaluates connections picked up mid-stream, with each end as the client, and
 /// its set.
-pub(super) fn add_to(table: &mut Table) {
+pub(super) fn add_to(table: &mut Table, lookups: Lookups) {
     let mut rules = Vec::new();
     for sender in End::ALL {
         for direction in Direction::ALL {
-            rules.extend(look_up(direction, sender));
+            rules.extend(lookups.rules(direction, sender));
         }
     }
     table.add_chain(MIDSTREAM, Chain::regular(rules));

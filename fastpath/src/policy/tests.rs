@@ -49,7 +49,7 @@ fn enforcement(objects: &Objects, here: &[u8]) -> Enforcement {
     let members = here.iter().map(member).collect();
     Enforcement::new(
         &BridgeName::default(),
-        &[],
+        &HostNetworks::default(),
         &objects.resolve(),
         &members,
         &[],
@@ -220,7 +220,7 @@ fn a_remote_backend_is_enforced_even_if_local_containers_share_a_chain() {
     let here = [1, 2].map(|at| (format!("wv{at}"), member(at))).into();
     let enforcement = Enforcement::new(
         &BridgeName::default(),
-        &[],
+        &HostNetworks::default(),
         &policies,
         &here,
         &[member(3)],

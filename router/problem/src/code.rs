@@ -214,6 +214,11 @@ codes! {
     /// A host may not enforce the current network policies, because it is cut off or cannot apply
     /// them.
     PoliciesStale = "policies-stale" [],
+    /// A host runs containers of a private Docker network, but is too old to keep other networks
+    /// away from them.
+    NetworkUnenforced = "network-unenforced" [],
+    /// A Docker network is private on some hosts, and shared on others.
+    NetworkConflict = "network-conflict" [],
     /// An isolated container has another interface, on which its policies are not enforced.
     PolicyBypassed = "policy-bypassed" [],
     /// All traffic of a container is dropped, because the router cannot tell which policies apply

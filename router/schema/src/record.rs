@@ -249,6 +249,8 @@ pub struct PolicyState {
     pub enforced: Option<u64>,
     #[prost(bool, tag = "3")]
     pub has_unreadable: bool,
+    #[prost(bool, tag = "4")]
+    pub knows_networks: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]

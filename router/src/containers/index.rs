@@ -12,21 +12,24 @@ use weft_api::{Health, NAMES_LIMIT, OutOfRotation, parse_full_name, split_name};
 use weft_dns::{Directory, Named, SiteId};
 use weft_fastpath::MacAddr;
 use weft_gossip::{PeerName, RecordEntries, RecordEntry};
-use weft_policy::PackedLabels;
+use weft_policy::{PackedLabels, mark_image_labels};
 
 use super::entries::{Container, Registered};
 use super::names::{Names, registered};
+use super::siblings::SiblingNames;
 use crate::peers::entries::Endpoint;
 use crate::peers::network::Network;
 
 /// A container of any host that has a name or an id.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Listed {
-    pub(super) mac: MacAddr,
+    pub(crate) mac: MacAddr,
     /// See [`hashes`]. While it stays the same, the container is not decoded again.
     hash: u64,
     pub(crate) id: Option<String>,
+    /// Those of its image are [marked](mark_image_labels).
     pub(crate) labels: PackedLabels,
+    pub(crate) siblings: SiblingNames,
     /// Shared with the DNS server.
     pub(crate) named: Arc<Named>,
     /// See [`Containers::can_serve`](super::Containers::can_serve).
@@ -38,7 +41,11 @@ impl Listed {
     fn read(peer: PeerName, mac: MacAddr, hash: u64, network: &Network) -> Option<Self> {
         let entries = network.mesh.record_entries(peer)?;
         let Container {
-            names, id, labels, ..
+            names,
+            id,
+            labels,
+            image_labels,
+            ..
         } = entries.get(&mac).readable()?;
         if id.is_none() && names.is_empty() {
             return None;
@@ -56,7 +63,8 @@ impl Listed {
             mac,
             hash,
             id,
-            labels: PackedLabels::new(&labels),
+            labels: PackedLabels::new(&mark_image_labels(&labels, &image_labels)),
+            siblings: SiblingNames::default(),
             named: Arc::new(Named {
                 names: names.into_iter().collect(),
                 registration,
@@ -141,17 +149,19 @@ impl NameIndex {
     pub(crate) fn update(&mut self, peer: PeerName, network: &Network) -> Option<Difference> {
         let before = self.known.remove(&peer).into_iter().flatten();
         let mut before: BTreeMap<MacAddr, Arc<Listed>> = before.map(|old| (old.mac, old)).collect();
+        let current = |(mac, hash)| match before.get(&mac) {
+            Some(old) if old.hash == hash => Some(Arc::clone(old)),
+            _ => Listed::read(peer, mac, hash, network).map(Arc::new),
+        };
+        let mut after = Vec::from_iter(hashes(peer, network).into_iter().filter_map(current));
+        join_siblings(&mut after);
+
         let mut difference = Difference::default();
-        let mut after = Vec::new();
-        for (mac, hash) in hashes(peer, network) {
-            match before.remove(&mac) {
-                Some(old) if old.hash == hash => after.push(old),
-                old => {
-                    let new = Listed::read(peer, mac, hash, network).map(Arc::new);
-                    difference.removed.extend(old);
-                    difference.added.extend(new.clone());
-                    after.extend(new);
-                }
+        for new in &after {
+            let old = before.remove(&new.mac);
+            if !old.as_ref().is_some_and(|old| Arc::ptr_eq(old, new)) {
+                difference.removed.extend(old);
+                difference.added.push(Arc::clone(new));
             }
         }
         difference.removed.extend(before.into_values());
@@ -198,6 +208,11 @@ impl NameIndex {
             .collect()
     }
 
+    /// Returns the containers of all hosts.
+    pub(crate) fn all(&self) -> impl Iterator<Item = &Listed> {
+        self.known.values().flatten().map(Arc::as_ref)
+    }
+
     /// Returns all containers on other hosts.
     pub(crate) fn elsewhere(&self) -> impl Iterator<Item = &Listed> {
         self.known
@@ -232,10 +247,12 @@ impl NameIndex {
         candidates.filter(move |container| container.named.short_names().contains(name))
     }
 
-    /// Returns the containers on all hosts that have this full name.
+    /// Returns the containers on all hosts that have this full name, with one attachment of each.
     pub(crate) fn called(&self, name: &str) -> impl Iterator<Item = (PeerName, &Listed)> + Clone {
         let candidates = self.candidates(key(split_name(name).0));
-        candidates.filter(move |(_, container)| container.named.names.iter().any(|own| own == name))
+        candidates.filter(move |(_, container)| {
+            container.named.names.iter().any(|own| own == name) && container.siblings.leaves(name)
+        })
     }
 
     /// Returns the containers on other hosts that have this full name.
@@ -278,6 +295,33 @@ impl Directory for NameIndex {
     fn has_namespace(&self, namespace: &str) -> bool {
         self.candidates(namespace_key(namespace))
             .any(|(_, container)| container.named.namespace() == Some(namespace))
+    }
+}
+
+/// Tells each attachment of one host the names of its siblings. One that changes gets a new `Arc`.
+fn join_siblings(attachments: &mut [Arc<Listed>]) {
+    let mut containers = BTreeMap::<String, Vec<Arc<Named>>>::new();
+    for one in &*attachments {
+        if let Some(id) = &one.named.registration.container {
+            let siblings = containers.entry(id.clone()).or_default();
+            siblings.push(Arc::clone(&one.named));
+        }
+    }
+    for one in attachments {
+        let Named {
+            registration,
+            names,
+            ..
+        } = &*one.named;
+        let id = registration.container.as_ref();
+        let Some(all) = id.and_then(|id| containers.get(id)) else {
+            continue;
+        };
+        let all = all.iter().map(|one| (&one.registration, &*one.names));
+        let siblings = SiblingNames::new((registration, &**names), all);
+        if one.siblings != siblings {
+            Arc::make_mut(one).siblings = siblings;
+        }
     }
 }
 

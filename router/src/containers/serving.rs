@@ -25,10 +25,13 @@ impl Containers {
         container.conflicts.is_empty() && !is_closed
     }
 
-    /// Returns the containers that have this name, can serve and are ready.
+    /// Returns the containers that have this name, can serve and are ready, with one attachment of
+    /// each.
     pub(crate) fn serving(&self, name: &str) -> impl Iterator<Item = &Attachment> {
         let ready = self.iter().filter(|one| one.registration.health.is_ready());
-        ready.filter(move |one| one.names.contains(name) && self.can_serve(one))
+        ready.filter(move |one| {
+            one.names.contains(name) && self.can_serve(one) && self.sibling_names(one).leaves(name)
+        })
     }
 
     /// Sets the aliases and the health of all attachments with this id.

@@ -59,6 +59,7 @@ pub(super) async fn restore(
         stamp,
         has_rules: resources.fastpath.firewall.has_policy_rules(),
         isolated: resources.fastpath.firewall.isolated_addresses(),
+        private: resources.fastpath.firewall.private_addresses(),
     };
 
     let mut node = Node::new(node_config, state, clock::now());

@@ -363,7 +363,13 @@ impl Calls<'_> {
     }
 
     fn register(&mut self, id: &str, registration: &weft_api::Registration) -> Attempt {
-        self.local.containers.register(id, registration)?;
+        let containers = &mut self.local.containers;
+        containers.register(id, registration)?;
+        // A container must not start on a private network before the kernel keeps it there.
+        let is_starting = |one: &Attachment| one.key.id == id && one.awaits_docker();
+        if registration.is_private && containers.iter().any(is_starting) {
+            return Ok(Success::Applied(Pending::Network));
+        }
         // The plugin repeats a registration that a crash has lost, so the reply need not wait for
         // the disk.
         Ok(Success::Now(done()))

@@ -474,7 +474,11 @@ impl LocalHost {
         }
 
         // The policies come last, because they depend on the exemptions of the VIPs.
-        if self.policies.move_addresses(network, &self.settings) {
+        let members_have_moved = self
+            .policies
+            .move_members(&self.containers, &self.names, network);
+        let addresses_have_moved = self.policies.move_addresses(network, &self.settings);
+        if members_have_moved || addresses_have_moved {
             updates.change_address_sets(self.policies.enforcement());
             self.vips.policies_changed();
         }

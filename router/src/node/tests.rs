@@ -569,6 +569,7 @@ mod leases;
 mod membership;
 mod metrics;
 mod names;
+mod networks;
 mod pod_updates;
 mod pods;
 mod policies;

@@ -343,10 +343,11 @@ fn with_containers(
 
 /// Describes a local container as a pod that policies can select.
 pub(super) fn pod(container: &LocalContainer) -> Pod {
+    let names = container.names.iter().chain(&container.further_names);
     Pod::container(
         container.id.clone(),
         namespace(&container.names),
-        built_in_labels(Some(&container.id), &container.names),
+        built_in_labels(Some(&container.id), names),
         &container.labels,
         container.addresses.clone(),
     )

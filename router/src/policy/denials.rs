@@ -142,20 +142,25 @@ fn explain(
             .unwrap_or(end)
     });
     let port = known.map(|known| (known, server.port()));
+    let policies = resolved.for_client(client.ip());
     let deny = |client, server| {
         Connection {
             client,
             server,
             port,
         }
-        .evaluate(resolved.policies())
+        .evaluate(&policies)
         .err()
     };
     let [source, destination] = ends;
     let [source_owner, destination_owner] = owners;
     let denial = deny(source_owner, destination).or_else(|| deny(source, destination_owner));
+    // The policies come first, because networks let a connection to a VIP pass.
+    let denial = denial
+        .map(|denial| (denial.direction, denial.policies.join(", ")))
+        .or_else(|| resolved.networks.denial(source, destination));
     let (policy, direction) = match denial {
-        Some(denial) => (denial.policies.join(", "), denial.direction.as_str()),
+        Some((direction, policy)) => (policy, direction.as_str()),
         None => (UNKNOWN.to_owned(), UNKNOWN),
     };
 

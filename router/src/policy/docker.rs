@@ -7,11 +7,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
+use ipnet::IpNet;
 use weft_fastpath::{Member, SecondaryInterfaces};
 use weft_policy::{Connection, Direction, Policies, Protocol};
 
-use super::LocalContainer;
-use super::others::{Gap, GapKind};
+use super::others::{self, Gap, GapKind};
+use super::{LocalContainer, Workloads};
 
 const DNS_PORT: u16 = 53;
 
@@ -26,6 +27,21 @@ pub(super) fn gateway_permits(
     on_bridge
         .map(|(host_veth, member)| (host_veth.clone(), member.addresses.clone()))
         .collect()
+}
+
+/// Returns the addresses from which `docker-proxy` connects: those of the host on the bridges of
+/// its Docker containers.
+pub(super) fn proxies(workloads: &Workloads<'_>) -> BTreeSet<IpAddr> {
+    let found = workloads.others;
+    let of_docker = workloads.here.iter().filter(|one| one.is_docker);
+    let aliases = of_docker.flat_map(|one| others::addresses(found, one.host_veth.clone()));
+    let subnets = aliases.flat_map(|alias| {
+        let all = found.host_addresses.iter();
+        all.filter(move |net| net.contains(&alias))
+            .max_by_key(|net| net.prefix_len())
+    });
+    let gateway = &found.gateway_bridge.subnets;
+    subnets.chain(gateway).map(IpNet::addr).collect()
 }
 
 /// Returns the ids of the Docker containers that may not query every resolver. Any restriction

@@ -19,6 +19,8 @@ pub(crate) struct Exemptions {
     /// Whether any VIP port is published. After a restart, this is known before the backends are
     /// discovered.
     pub(crate) is_published: bool,
+    /// Whether an egress IP is assigned to a name, which a new container may turn out to have.
+    pub(crate) has_egress: bool,
     /// The containers on other hosts to which this host may forward clients.
     pub(crate) backends: BTreeSet<IpAddr>,
     /// The exemptions for clients that other hosts forward here.

@@ -294,6 +294,8 @@ mod tests {
             ..Policies::default()
         };
         let new = LocalContainer {
+            further_names: Box::default(),
+            membership: None,
             id: "new".to_owned(),
             names: Vec::new(),
             labels: weft_api::ContainerLabels::new(),

@@ -10,6 +10,7 @@ use weft_fastpath::Member;
 use super::LocalContainer;
 use super::applied::AppliedPolicies;
 use super::kubernetes::Kubernetes;
+use super::networks::NetworkTracker;
 use crate::containers::names;
 use crate::peers::network::Network;
 
@@ -43,6 +44,8 @@ pub(crate) enum Wait {
     Kubernetes,
     /// Its names, from `weft-docker`.
     Docker,
+    /// Its networks, from `weft-docker`. Nothing else depends on its names.
+    Networks,
     /// Its names, from another `weft attach`.
     Attach,
 }
@@ -57,6 +60,7 @@ impl Wait {
             Self::Readable => "this host cannot read a network policy that may apply",
             Self::Kubernetes => "weft-kube has not sent the policies yet",
             Self::Docker => "weft-docker has not sent the names that policies select by",
+            Self::Networks => "weft-docker has not sent the container's networks",
             Self::Attach => "the names that policies select by were lost with the saved state",
         }
     }
@@ -79,7 +83,7 @@ impl Wait {
             (Self::Kubernetes, _) => {
                 "check that weft-kube is running on this node, and read its log".to_owned()
             }
-            (Self::Docker, _) => {
+            (Self::Docker | Self::Networks, _) => {
                 "check that weft-docker is running on this host, and read its log".to_owned()
             }
             (Self::Attach, _) => {
@@ -153,6 +157,9 @@ pub(super) struct Admission<'a> {
     pub(super) applied: &'a AppliedPolicies,
     /// Whether any source has a policy at the moment.
     pub(super) has_policies: bool,
+    /// Whether a container's name may give it an egress IP.
+    pub(super) has_egress: bool,
+    pub(super) networks: &'a NetworkTracker,
 }
 
 impl Admission<'_> {
@@ -174,14 +181,20 @@ impl Admission<'_> {
         Ok(permit(&self.identify(container, is_pod)?, policies))
     }
 
-    /// Checks that the container's identity is final. Without policies, any identity will do.
+    /// Checks that the container's identity is final, if anything depends on it.
     fn identify<'a>(
         &self,
         container: &'a LocalContainer,
         is_pod: bool,
     ) -> Result<Identified<'a>, Wait> {
+        let mut membership = container.membership.iter();
+        let is_private = membership.any(|member| member.is_private);
         match container.identity {
-            Identification::Pending if self.has_policies => Err(Wait::Docker),
+            Identification::Pending if self.has_policies || self.has_egress => Err(Wait::Docker),
+            Identification::Pending if is_private => Err(Wait::Networks),
+            Identification::Lost { .. } if self.networks.has_lost_network(container) => {
+                Err(Wait::Attach)
+            }
             Identification::Lost { .. } if self.has_policies && !is_pod => Err(Wait::Attach),
             Identification::Final | Identification::Pending | Identification::Lost { .. } => {
                 Ok(Identified(container))

@@ -3,7 +3,6 @@
 use weft_fastpath::BridgeName;
 use weft_policy::{Objects, Pod};
 
-use super::remote::built_in_labels;
 use super::{PolicyEngine, Workloads, applied};
 use crate::containers::index::Listed;
 
@@ -15,21 +14,16 @@ impl PolicyEngine {
         bridge: &BridgeName,
         workloads: &Workloads<'_>,
     ) -> bool {
-        if !self.had_policy {
-            return self.enforcement.is_empty();
-        }
         if self.kubernetes.is_in_use() {
             return true;
         }
         let remote = |container: &Listed| {
-            let Listed {
-                id, labels, named, ..
-            } = container;
+            let Listed { labels, named, .. } = container;
             let own = labels
                 .iter()
                 .map(|(key, value)| (key.to_owned(), value.to_owned()))
                 .collect();
-            let built_in = built_in_labels(id.as_deref(), &named.names);
+            let built_in = container.built_in_labels();
             let addresses = named.addresses.iter().copied().collect();
             Pod::container(
                 container.shown(),

@@ -68,14 +68,17 @@ impl RemoteContainers {
     }
 
     fn attributes(&self, container: &Listed) -> Attributes {
-        let Listed {
-            id, labels, named, ..
-        } = container;
-        let all = labels
-            .iter()
-            .chain(built_in_labels(id.as_deref(), &named.names));
+        let Listed { labels, named, .. } = container;
+        let all = labels.iter().chain(container.built_in_labels());
         self.identities
             .attributes(namespace_of(named.namespace()), all, labels.ports())
+    }
+}
+
+impl Listed {
+    pub(super) fn built_in_labels(&self) -> impl Iterator<Item = (&str, &str)> {
+        let names = self.named.names.iter().chain(&self.siblings.further);
+        built_in_labels(self.id.as_deref(), names)
     }
 }
 
@@ -83,10 +86,8 @@ impl RemoteContainers {
 /// without the namespace.
 pub(super) fn built_in_labels<'a>(
     id: Option<&'a str>,
-    names: &'a [String],
+    names: impl Iterator<Item = &'a String>,
 ) -> impl Iterator<Item = (&'a str, &'a str)> {
-    let names = names
-        .iter()
-        .flat_map(|full| [("name", split_name(full).0), ("name", full.as_str())]);
+    let names = names.flat_map(|full| [("name", split_name(full).0), ("name", full.as_str())]);
     names.chain(id.map(|id| ("id", id)))
 }

@@ -4,6 +4,7 @@ use weft_api::{Code, Finding, PolicyStatus, Problem};
 use weft_ipam::arbiter::Timestamp;
 
 use super::PolicyEngine;
+use crate::containers::index::Listed;
 use crate::peers::network::Network;
 
 impl PolicyEngine {
@@ -52,11 +53,32 @@ impl PolicyEngine {
             .filter(|_| self.missing_applied.is_none())
     }
 
+    /// Says which labels of a container the policies mention, but do not trust.
+    pub(crate) fn image_label_notes(&self, container: &Listed) -> impl Iterator<Item = String> {
+        let mentions = |text| self.applied.remote.identities.mentions(text);
+        let labels = container.labels.of_image();
+        labels
+            .filter(move |(key, value)| mentions(key) && (mentions(value) || mentions("Exists")))
+            .map(|(key, value)| {
+                format!(
+                    "the label {key}={value} of {} comes from its image, so it is ignored where it \
+                     would allow a connection",
+                    container.shown()
+                )
+            })
+    }
+
     /// Reports whether the kernel has accepted the rules.
     fn kernel_line(&self, result: Option<Result<(), String>>) -> Option<Finding> {
         let all = self.resolved.policies().policies.len();
         let here = self.enforcement.count();
         Some(match result {
+            Some(Err(error)) if all == 0 && self.resolved.private > 0 => Finding::error(
+                Code::PoliciesRejected,
+                "networks",
+                format!("Docker's private networks are not in force: {error}"),
+                "until this is fixed, no container can start on one; the router keeps trying",
+            ),
             Some(Err(error)) => Finding::error(
                 Code::PoliciesRejected,
                 "policies",

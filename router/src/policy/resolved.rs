@@ -4,13 +4,16 @@
 //! *Resolved* means that selectors have been replaced with the endpoints that they match. A
 //! container is *closed*, with all its traffic dropped, until it has a permit (`permits.rs`).
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use weft_api::{ApiError, Code, PodName, PolicyView, Problem};
 use weft_ipam::arbiter::Timestamp;
-use weft_policy::{Connection, Denial, Direction, Endpoint, Group, PodIndex, Policies, describe};
+use weft_policy::{
+    Connection, Denial, Direction, Endpoint, Group, Networks, PodIndex, Policies, describe,
+};
 
 use super::others::{Gap, GapKind};
 use super::permits::Wait;
@@ -25,6 +28,12 @@ const NAMING_TIME: u64 = 3_000;
 #[derive(Debug, Default)]
 pub(crate) struct Resolved {
     pub(super) policies: Arc<Policies>,
+    /// The members of all Docker networks, if one of them is private.
+    pub(super) networks: Networks,
+    /// How many ports of this host are on private networks.
+    pub(super) private: usize,
+    /// The addresses of `docker-proxy` on this host.
+    pub(super) proxies: BTreeSet<IpAddr>,
     /// The Weft address for each address that a local container has on another bridge.
     pub(super) aliases: BTreeMap<IpAddr, IpAddr>,
     /// The addresses of this host's containers.
@@ -198,8 +207,10 @@ impl Resolved {
             )
         }));
 
-        let is_starting =
-            |one: &Closed| one.wait == Wait::Docker && now.0.abs_diff(one.since.0) < NAMING_TIME;
+        let is_starting = |one: &Closed| {
+            matches!(one.wait, Wait::Docker | Wait::Networks)
+                && now.0.abs_diff(one.since.0) < NAMING_TIME
+        };
         let mut waiting = BTreeMap::<Wait, Vec<String>>::new();
         for one in self.closed.iter().filter(|one| !is_starting(one)) {
             waiting.entry(one.wait).or_default().push(one.name.clone());
@@ -219,7 +230,47 @@ impl Resolved {
     /// Computes the verdict that the client's and the server's hosts give a packet with these
     /// addresses.
     pub(crate) fn evaluate(&self, connection: Connection) -> Outcome {
-        self.outcome(connection, connection.evaluate(&self.policies))
+        self.outcome(
+            connection,
+            connection.evaluate(&self.for_client(connection.client)),
+        )
+    }
+
+    /// Like [`Self::evaluate`], for a connection from `docker-proxy` on any host.
+    pub(crate) fn evaluate_proxied(&self, connection: Connection) -> Outcome {
+        self.outcome(
+            connection,
+            connection.evaluate(&self.for_proxy(connection.client)),
+        )
+    }
+
+    /// Returns the policies as they apply to a client of this host's containers.
+    pub(super) fn for_client(&self, client: IpAddr) -> Cow<'_, Policies> {
+        if self.proxies.contains(&client) {
+            Cow::Owned(self.for_proxy(client))
+        } else {
+            Cow::Borrowed(&self.policies)
+        }
+    }
+
+    fn for_proxy(&self, proxy: IpAddr) -> Policies {
+        let mut policies = Policies::clone(&self.policies);
+        policies.hide_proxies(&[proxy].into());
+        policies
+    }
+
+    /// Returns the outcome of a connection without DNAT, if a private network denies it.
+    pub(crate) fn between_networks(&self, connection: Connection) -> Option<Outcome> {
+        let (direction, networks) = self.networks.denial(connection.client, connection.server)?;
+        let denial = Denial {
+            direction,
+            policies: vec![networks.as_str()],
+        };
+        Some(Outcome {
+            connection,
+            denial: Some(denial.to_string()),
+            deciding: Vec::new(),
+        })
     }
 
     /// Computes the verdict of the server's host alone, for a packet after DNAT. The client's

@@ -23,7 +23,7 @@ use weft_fastpath::{
 use weft_gossip::PeerName;
 
 use super::{DesiredHost, KernelReport};
-use crate::api::{CallId, Reply};
+use crate::api::{CallId, Reply, done};
 
 /// A change of the desired kernel state, relative to the previous update.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -144,6 +144,8 @@ pub(crate) enum Pending {
     Answer(Result<Response, ApiError>),
     /// Reply with these messages if the network policies are enforced, and with an error otherwise.
     Policies(Response),
+    /// Reply with success if the private networks are enforced, and with an error otherwise.
+    Network,
 }
 
 impl Pending {
@@ -163,9 +165,15 @@ impl Pending {
                 }
                 Ok(response)
             }
-            (_, Err(why)) => Err(ApiError::failed(format!(
+            (Self::Policies(_), Err(why)) => Err(ApiError::failed(format!(
                 "the policies were saved, but are not in force: {why}"
             ))),
+            (Self::Network, rules) => {
+                let result = rules.and(status.check(Component::Bridge));
+                result.map(|()| done()).map_err(|why| {
+                    ApiError::failed(format!("this host cannot keep the network private: {why}"))
+                })
+            }
         }
     }
 }

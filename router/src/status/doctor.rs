@@ -16,6 +16,7 @@ use crate::entries;
 use crate::peers::Electorate;
 use crate::peers::datapath::Peer;
 use crate::peers::network;
+use crate::policy::networks;
 
 /// How long `weft-kube` may send no update. It sends one at least every ten seconds.
 const KUBE_SILENCE: Duration = Duration::from_secs(45);
@@ -78,6 +79,7 @@ impl Overview<'_> {
         problems.extend(self.observed.annotation_problems.iter().cloned());
         problems.extend(entries::problems(self.network));
         problems.extend(self.policies.lagging_problems(self.network));
+        problems.extend(networks::problems(self.names, self.network));
         problems
     }
 

@@ -4,7 +4,7 @@
 mod hosts;
 mod path;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use weft_api::{ApiError, PolicyVerdict};
@@ -71,6 +71,12 @@ pub(crate) fn evaluate(
             lines.push(format!("the policies see {client} to {translated}"));
         }
     }
+    if !denied.is_empty() {
+        let ends = [client, server].map(|end| overview.names.at(end));
+        for container in ends.into_iter().flatten() {
+            lines.extend(overview.policies.image_label_notes(container));
+        }
+    }
     if tracer.may_be_external_service(connection) {
         lines.push(format!(
             "if {to} is the external IP of a service, test one of its pods instead"
@@ -120,11 +126,47 @@ fn pairs(overview: &Overview<'_>, from: &str, to: &str) -> Result<Vec<(IpAddr, I
             pairs.extend(same_family(client, server));
         }
     }
+    let mut pairs = one_for_each_container(pairs, overview);
     if pairs.len() > 1 {
         // If both names cover the same replicas, skip each one's connection to itself.
         pairs.retain(|(client, server)| client != server);
     }
     Ok(pairs)
+}
+
+/// Keeps one pair for two containers with several networks: the client's first address, and the
+/// server's first that the networks let it reach.
+fn one_for_each_container(
+    pairs: Vec<(IpAddr, IpAddr)>,
+    overview: &Overview<'_>,
+) -> Vec<(IpAddr, IpAddr)> {
+    let identify = |address| {
+        let named = overview.names.at(address).map(|one| &one.named);
+        let id = named.and_then(|named| Some((named.peer, named.registration.container.as_ref()?)));
+        let position = named.map(|named| named.registration.position());
+        (id.ok_or(address), position)
+    };
+    let mut best = BTreeMap::new();
+    for (client, server) in pairs {
+        let [(from, client_position), (to, server_position)] = [client, server].map(identify);
+        let connection = Connection {
+            client,
+            server,
+            port: None,
+        };
+        let is_denied = overview
+            .policies
+            .resolved()
+            .between_networks(connection)
+            .is_some();
+        let candidate = (
+            (is_denied, client_position, server_position),
+            (client, server),
+        );
+        let known = best.entry((from, to)).or_insert(candidate);
+        *known = candidate.min(*known);
+    }
+    best.into_values().map(|(_, pair)| pair).collect()
 }
 
 fn check_count(pairs: usize) -> Result<(), ApiError> {

@@ -127,10 +127,15 @@ impl VipConfig {
     ) -> BTreeMap<IpAddr, Vec<&'a Attachment>> {
         let mut users: BTreeMap<IpAddr, Vec<&Attachment>> = BTreeMap::new();
         for container in containers.connected() {
+            let further = if self.egress.is_empty() {
+                Box::default()
+            } else {
+                containers.sibling_names(container).further
+            };
             let by_name = self
                 .egress
                 .iter()
-                .filter(|(name, _)| container.names.contains(name))
+                .filter(|(name, _)| container.names.contains(name) || further.contains(name))
                 .map(|(_, address)| *address);
             let is_listed = |pods: &BTreeSet<String>| {
                 container

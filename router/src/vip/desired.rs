@@ -536,6 +536,7 @@ impl VipController {
         });
         let mut exemptions = Exemptions {
             is_published: !self.config.ingress.is_empty(),
+            has_egress: !self.config.egress.is_empty(),
             backends: backends.collect(),
             trusted: Vec::new(),
         };

@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::Range;
 
 use rayon::prelude::*;
-use weft_fastpath::{BridgeName, Enforcement, Marks, Member};
+use weft_fastpath::{BridgeName, Enforcement, HostNetworks, Marks, Member};
 use weft_nftables::{Table, state};
 use weft_policy::{Connection, Kind, Object, Objects, Protocol};
 
@@ -41,7 +41,7 @@ fn hosts(objects: &Objects, version: u64) -> [Option<Table>; 2] {
     [0..5, 5..9].map(|here| {
         Enforcement::new(
             &BridgeName::default(),
-            &[],
+            &HostNetworks::default(),
             &policies,
             &members(objects, here),
             &[],
@@ -60,7 +60,7 @@ fn ingress(objects: &Objects) -> Option<Table> {
     );
     Enforcement::new(
         &BridgeName::default(),
-        &[],
+        &HostNetworks::default(),
         &objects.resolve(),
         &here,
         &backends,
@@ -352,7 +352,7 @@ fn link_local_addresses_do_not_bypass_a_rule_that_denies() {
             }
             let host = Enforcement::new(
                 &BridgeName::default(),
-                &[],
+                &HostNetworks::default(),
                 &objects.resolve(),
                 &here,
                 &[],

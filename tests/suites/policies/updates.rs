@@ -11,7 +11,7 @@ use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use rayon::prelude::*;
 use weft_api::{PolicyUpdate, SentPolicies};
-use weft_fastpath::{BridgeName, Enforcement, Marks, Member};
+use weft_fastpath::{BridgeName, Enforcement, HostNetworks, Marks, Member};
 use weft_kube::confirmation::Namespace;
 use weft_kube::pods::CachedPod;
 use weft_kube::policies::{CachedNode, Cluster, Updates};
@@ -227,7 +227,7 @@ impl World {
         });
         Enforcement::new(
             &BridgeName::default(),
-            &[],
+            &HostNetworks::default(),
             policies,
             &members.collect(),
             &[],

@@ -267,6 +267,7 @@ fn policies(golden: &mut Golden) {
         known: Some(1),
         enforced: Some(2),
         has_unreadable: false,
+        knows_networks: false,
     };
     golden.entry("policy-state", &(), &state);
     golden.entry(
@@ -420,6 +421,19 @@ fn a_containers_networks_and_the_labels_of_its_image_keep_their_meaning() {
         naming: None,
     };
     golden.entry("image-labels", &MAC, &container);
+    golden.finish();
+}
+
+#[test]
+fn a_router_that_enforces_networks_keeps_saying_so() {
+    let mut golden = Golden::parse(include_str!(
+        "../../../../tests/golden/0.2/entries/knows-networks.txt"
+    ));
+    let state = PolicyState {
+        knows_networks: true,
+        ..PolicyState::default()
+    };
+    golden.entry("knows-networks", &(), &state);
     golden.finish();
 }
 

@@ -63,6 +63,9 @@ impl<'a> Tracer<'a> {
         {
             return self.through_vip(dialled, port, from);
         }
+        if let Some(denied) = resolved.between_networks(dialled) {
+            return Ok(vec![denied]);
+        }
         let outcome = match (from, to) {
             (Place::Container(_), _)
                 if dialled.server.is_loopback() || self.is_dns_query(dialled) =>
@@ -163,7 +166,7 @@ impl<'a> Tracer<'a> {
             .iter()
             .any(|publisher| publisher.proxy == Some(dialled.client));
         if is_proxy {
-            self.evaluate(dialled)
+            self.overview.policies.resolved().evaluate_proxied(dialled)
         } else {
             self.exempt(dialled)
         }
@@ -243,10 +246,13 @@ impl<'a> Tracer<'a> {
             if to_proxy.denial.is_some() {
                 to_proxy
             } else {
-                self.evaluate(Connection {
-                    client,
-                    ..translated
-                })
+                self.overview
+                    .policies
+                    .resolved()
+                    .evaluate_proxied(Connection {
+                        client,
+                        ..translated
+                    })
             }
         });
 

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use weft_fastpath::{
     Component, Error, Fastpath, Filter, Grant, Problems, Stage, Teardown, check_bridge_netfilter,
-    permits_tables, policy_table, vip_tables,
+    permits_tables, policy_tables, vip_tables,
 };
 
 use crate::reconcile::{DesiredKernel, KernelStatus};
@@ -76,13 +76,15 @@ pub(super) fn write(fastpath: &mut Fastpath, desired: &DesiredKernel, problems: 
     }
 }
 
-/// Updates only the table that has the addresses of remote containers.
+/// Updates only the tables that have the addresses of remote containers.
 pub(super) fn write_address_sets(
     fastpath: &mut Fastpath,
     desired: &DesiredKernel,
 ) -> Result<(), Error> {
-    let table = policy_table(&desired.local.links.bridge, &desired.local.enforcement);
-    fastpath.firewall.converge(&table).map(drop)
+    let tables = policy_tables(&desired.local.links.bridge, &desired.local.enforcement);
+    tables
+        .iter()
+        .try_for_each(|table| fastpath.firewall.converge(table).map(drop))
 }
 
 /// Updates the backends and egress clients of VIPs, in one transaction with their policies.
@@ -91,7 +93,7 @@ pub(super) fn write_backends(
     desired: &DesiredKernel,
 ) -> Result<(), Error> {
     let host = &desired.local;
-    let mut tables = vec![policy_table(&host.links.bridge, &host.enforcement)];
+    let mut tables = Vec::from(policy_tables(&host.links.bridge, &host.enforcement));
     tables.extend(vip_tables(&host.links.bridge, &host.rules.vips));
     fastpath.firewall.change_together(&tables)?;
     // The first backend that is reached over sleeve creates a table that is valid only while the

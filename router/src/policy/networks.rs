@@ -1,0 +1,237 @@
+//! Follows who is on which Docker network, for the rule in [`Networks`].
+//!
+//! Every container's record names its networks, so there is nothing to store or to agree on. While
+//! no network of the cluster is private, no container is tracked.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use weft_api::{Code, Problem, Registration};
+use weft_fastpath::{HostNetworks, PrivatePort};
+use weft_gossip::PeerName;
+use weft_policy::{Membership, Networks};
+
+use super::entries::PolicyState;
+use super::permits::Identification;
+use super::{Exemptions, LocalContainer, Workloads};
+use crate::containers::index::{Difference, Listed, NameIndex};
+use crate::peers::network::Network;
+
+/// The network of a container that was private when the router lost its state. No network of Docker
+/// has a space in its name.
+const LOST: &str = "of a lost state";
+/// The most networks that are reported, and the most hosts that a message names.
+const NAMED: usize = 10;
+
+/// An address, and what it belongs to now.
+type Placement = (IpAddr, Option<Arc<Membership>>);
+
+/// The inputs of the rule that the router's other state does not keep.
+#[derive(Debug, Default)]
+pub(super) struct NetworkTracker {
+    /// The addresses of each host on its bridge.
+    bridges: BTreeMap<PeerName, BTreeSet<IpAddr>>,
+    changed_peers: BTreeSet<PeerName>,
+    /// The remote containers with a network that have come, gone or changed.
+    moved: Vec<Arc<Listed>>,
+    /// The addresses that the previous run's rules kept private.
+    formerly_private: BTreeSet<IpAddr>,
+}
+
+impl NetworkTracker {
+    pub(super) fn new(formerly_private: BTreeSet<IpAddr>) -> Self {
+        Self {
+            formerly_private,
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn peers_changed(&mut self, changed: &BTreeSet<PeerName>) {
+        self.changed_peers.extend(changed);
+    }
+
+    pub(super) fn remote_containers_changed(&mut self, difference: &Difference) {
+        let all = difference.removed.iter().chain(&difference.added);
+        let on_networks = all.filter(|one| one.named.network().is_some());
+        self.moved.extend(on_networks.cloned());
+    }
+
+    /// Reads the addresses of the hosts that have changed. Returns whether any differ.
+    pub(super) fn follow_hosts(&mut self, network: &Network) -> bool {
+        let mut has_changed = false;
+        for peer in std::mem::take(&mut self.changed_peers) {
+            let bridge = network.bridge(peer);
+            let bridge = bridge.filter(|_| !network.is_other_cluster(peer));
+            let before = self.bridges.remove(&peer);
+            self.bridges.extend(bridge.map(|one| (peer, one.addresses)));
+            has_changed |= before.as_ref() != self.bridges.get(&peer);
+        }
+        has_changed
+    }
+
+    /// Returns the addresses of the remote containers that have changed since the last call.
+    pub(super) fn take_moves(
+        &mut self,
+        names: &NameIndex,
+    ) -> BTreeMap<IpAddr, Option<Arc<Membership>>> {
+        let moved = std::mem::take(&mut self.moved);
+        let mut moves = BTreeMap::new();
+        for (address, member) in moved.iter().flat_map(|one| placements(one, names)) {
+            // A link-local address may have passed from one of these containers to another.
+            let known: &mut Option<_> = moves.entry(address).or_default();
+            *known = known.take().or(member);
+        }
+        moves
+    }
+
+    /// Whether a container was on a private network, whose name was lost with the state.
+    pub(super) fn has_lost_network(&self, container: &LocalContainer) -> bool {
+        matches!(container.identity, Identification::Lost { .. })
+            && container.membership.is_none()
+            && !container.addresses.is_disjoint(&self.formerly_private)
+    }
+
+    /// Returns the networks of all containers.
+    pub(super) fn collect(
+        &self,
+        workloads: &Workloads<'_>,
+        exemptions: &Exemptions,
+    ) -> HostNetworks {
+        let mut all = HostNetworks::default();
+        all.cluster.ranges.clone_from(&workloads.ranges);
+        let here = workloads.here.iter();
+        let here = Vec::from_iter(here.map(|one| (one, self.membership(one))));
+        let mut local = here.iter().filter_map(|(_, member)| member.as_ref());
+        let mut remote = workloads.names.elsewhere();
+        if !local.any(|member| member.is_private)
+            && !remote.any(|one| one.named.registration.private_network().is_some())
+        {
+            return all;
+        }
+
+        let Networks { members, hosts, .. } = &mut all.cluster;
+        let forwarding = exemptions.trusted.iter().map(|one| &one.hosts);
+        hosts.extend(self.bridges.values().chain(forwarding).flatten());
+        for container in workloads.names.elsewhere() {
+            let placed = placements(container, workloads.names);
+            members.extend(placed.filter_map(|(address, member)| Some((address, member?))));
+        }
+        for (container, member) in here {
+            let mut addresses = container.addresses.clone();
+            addresses.insert(container.link_local);
+            for address in &addresses {
+                members.remove(address);
+                members.extend(member.clone().map(|member| (*address, member)));
+            }
+            let private = member.filter(|member| member.is_private);
+            match container.host_veth.clone().zip(private) {
+                Some((host_veth, membership)) => {
+                    let port = PrivatePort {
+                        addresses,
+                        membership,
+                    };
+                    all.private.insert(host_veth, port);
+                }
+                None => all.has_shared = true,
+            }
+        }
+        all
+    }
+
+    fn membership(&self, container: &LocalContainer) -> Option<Arc<Membership>> {
+        if !self.has_lost_network(container) {
+            return container.membership.clone();
+        }
+        // It stays in the rules, where the next run finds it again.
+        Some(Arc::new(Membership {
+            network: LOST.to_owned(),
+            is_private: true,
+            networks: [LOST.to_owned()].into(),
+            is_confined: true,
+        }))
+    }
+}
+
+/// Returns the networks of an attachment; `None` if its runtime has named none.
+pub(super) fn membership(registration: &Registration) -> Option<Arc<Membership>> {
+    let network = registration.network.as_ref()?;
+    let networks = registration.networks.iter().chain([network]);
+    Some(Arc::new(Membership {
+        network: network.clone(),
+        is_private: registration.is_private,
+        networks: networks.cloned().collect(),
+        is_confined: !registration.is_on_shared(),
+    }))
+}
+
+/// Returns the addresses of a container that may be gone, each with the networks of its holder.
+fn placements(container: &Listed, names: &NameIndex) -> impl Iterator<Item = Placement> {
+    let addresses = &container.named.addresses;
+    let link_local = addresses.first().map(|first| {
+        let holder = names.at(*first).filter(|one| one.mac == container.mac);
+        (IpAddr::from(container.mac.link_local()), holder)
+    });
+    let holders = addresses.iter().map(|own| (*own, names.at(*own)));
+    holders.chain(link_local).map(|(address, holder)| {
+        let member = holder.and_then(|holder| membership(&holder.named.registration));
+        (address, member)
+    })
+}
+
+/// Reports the networks that are private on some hosts only.
+pub(crate) fn problems(names: &NameIndex, network: &Network) -> Vec<Problem> {
+    let mut private = BTreeMap::<&str, BTreeSet<PeerName>>::new();
+    let mut shared = private.clone();
+    for Listed { named, .. } in names.all() {
+        let hosts = if named.registration.is_private {
+            &mut private
+        } else {
+            &mut shared
+        };
+        if let Some(name) = named.network() {
+            hosts.entry(name).or_default().insert(named.peer);
+        }
+    }
+
+    let is_too_old = |peer: &PeerName| {
+        let record = network.mesh.record(*peer);
+        record.is_some_and(|record| !PolicyState::of(record).knows_networks)
+    };
+    let list = |peers: &BTreeSet<PeerName>| {
+        let nicknames = peers.iter().take(NAMED).map(|peer| network.nickname(*peer));
+        Vec::from_iter(nicknames.collect::<BTreeSet<_>>()).join(", ")
+    };
+    let mut problems = Vec::new();
+    for (name, closed) in private {
+        let open = shared.remove(name).unwrap_or_default();
+        let (old, others): (BTreeSet<_>, BTreeSet<_>) = open.into_iter().partition(is_too_old);
+        if !old.is_empty() {
+            problems.push(unenforced(name, &list(&old)));
+        }
+        if !others.is_empty() {
+            problems.push(conflict(name, &list(&closed), &list(&others)));
+        }
+    }
+    problems.truncate(NAMED);
+    problems
+}
+
+fn unenforced(name: &str, hosts: &str) -> Problem {
+    let message = format!(
+        "the network {name} is private, but Weft on {hosts} is too old to enforce that: its \
+         containers there are open to other networks"
+    );
+    let remedy = format!("upgrade Weft on {hosts}");
+    Problem::warning(Code::NetworkUnenforced, name, message, remedy)
+}
+
+fn conflict(name: &str, private: &str, shared: &str) -> Problem {
+    let message = format!(
+        "the network {name} is private on {private}, but shared on {shared}, where its containers \
+         are open to other networks"
+    );
+    let remedy = "create it in the same way on all hosts: it is shared if its subnet is the whole \
+                  range, and on Podman";
+    Problem::warning(Code::NetworkConflict, name, message, remedy)
+}
