@@ -71,11 +71,20 @@ pub fn resolve(from: &Netns, name: &str) -> Result<Option<Ipv4Addr>> {
 /// # Errors
 /// When no answer comes.
 pub fn ask_docker(from: &Netns, name: &str) -> Result<Vec<Ipv4Addr>> {
-    let answer = exchange(
-        from,
-        SocketAddrV4::new(Ipv4Addr::new(127, 0, 0, 11), 53),
-        name,
-    )?;
+    let docker = SocketAddrV4::new(Ipv4Addr::new(127, 0, 0, 11), 53);
+    addresses_from(from, docker, name)
+}
+
+/// Sends one query to the router, and returns the addresses in the answer.
+///
+/// # Errors
+/// When no answer comes.
+pub fn addresses(from: &Netns, name: &str) -> Result<Vec<Ipv4Addr>> {
+    addresses_from(from, NAME_SERVER, name)
+}
+
+fn addresses_from(from: &Netns, server: SocketAddrV4, name: &str) -> Result<Vec<Ipv4Addr>> {
+    let answer = exchange(from, server, name)?;
     let records = answer
         .get(query(name).len()..)
         .context("the answer has no question")?;

@@ -62,6 +62,7 @@ mod policy_limits;
 mod policy_matrix;
 mod policy_permits;
 mod policy_unreadable;
+mod private_networks;
 mod privileges;
 mod recipes;
 mod reconcile;
