@@ -75,6 +75,8 @@ pub struct Config {
     /// The previous IPAM range, which the administrator names to confirm that its saved allocations
     /// may be discarded. `daemon/refusal.rs` checks it.
     pub former_range: Option<Ipv4Net>,
+    /// The range that `weft join --force` has taken out of a wider LAN of the host.
+    pub forced_range: Option<Ipv4Net>,
     /// How container IPv6 addresses are derived from IPv4 addresses; `None` disables IPv6 for
     /// containers.
     pub ipv6: Option<Ipv6Addresses>,

@@ -66,7 +66,7 @@ use audit::Audit;
 pub use boot::guard;
 pub use catalogue::idle_metrics;
 use catch_up::CatchUp;
-pub use refusal::{check, overlapping_routes};
+pub use refusal::{check, overlapping_routes, underlay_in_vrf};
 use reload::Reloader;
 pub use reload::{ConfigSource, Reloaded};
 use resources::HostResources;

@@ -70,6 +70,8 @@ pub struct Overlap {
     pub shared: IpNet,
     /// Whether the route covers the range, and is not the network of one of the host's links.
     pub is_covering: bool,
+    /// Whether the route covers the range, and is the network of one of the host's links.
+    pub is_wider_lan: bool,
     /// The problem to report.
     pub problem: Problem,
 }
@@ -83,6 +85,7 @@ pub(crate) fn overlapping(needs: &Needs, routes: &[HostRoute]) -> Vec<Overlap> {
             // Of nested networks, the one with the longest prefix sorts last.
             shared: range.max(route.destination),
             is_covering: route.covers(range),
+            is_wider_lan: route.is_connected && route.destination.contains(&range),
             problem: overlap_problem(needs, range, route),
         })
     };

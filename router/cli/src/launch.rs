@@ -9,13 +9,13 @@ use std::{
 };
 
 use anyhow::Context as _;
-use ipnet::IpNet;
+use ipnet::{IpNet, Ipv4Net};
 use weft_api::ApiError;
 use weft_gossip::{Keyring, TransportKind};
 use weft_program::log::Log;
 
 use super::{args::Launch, error::CliError, ports, secret};
-use crate::config_file::{ConfigFile, Reader};
+use crate::config_file::{ConfigFile, DEFAULT_PATH, Reader};
 use crate::exit_code::ExitCode;
 use weft_router::config::{
     Config, ConfigError, Ipv6Addresses, Ipv6Prefix, Nickname, Ports, Range, parse_keyring,
@@ -29,6 +29,9 @@ pub(super) use reload::{Invocation, RELOADABLE};
 /// The value of `--secret-file` for running without a cluster secret: any router can join, and
 /// frames are unencrypted.
 pub(super) const NONE: &str = "none";
+/// The file beside the config file that has [`Config::forced_range`]. As a setting, it would be
+/// copied to other hosts, and would keep version 0.1 from starting after a rollback.
+pub(super) const FORCED_RANGE: &str = "forced-range";
 
 /// Returns the value of `WEFT_SECRET`.
 fn environment_secret() -> Result<Option<String>, CliError> {
@@ -42,7 +45,10 @@ fn environment_secret() -> Result<Option<String>, CliError> {
 /// one.
 pub(super) fn configured(file: Option<&Path>) -> Result<Config, CliError> {
     let (flags, socket) = flags_of(&ConfigFile::read(file, Reader::Router)?)?;
-    config(flags, socket, environment_secret()?)
+    Ok(Config {
+        forced_range: forced_range(file),
+        ..config(flags, socket, environment_secret()?)?
+    })
 }
 
 /// Returns the configuration that these settings give, but does not read the secret.
@@ -62,6 +68,13 @@ fn flags_of(settings: &ConfigFile) -> Result<(Launch, PathBuf), CliError> {
     Ok((*flags, args.socket))
 }
 
+/// Reads [`FORCED_RANGE`] beside the given config file, or the default one.
+fn forced_range(config: Option<&Path>) -> Option<Ipv4Net> {
+    let config = config.unwrap_or(Path::new(DEFAULT_PATH));
+    let text = fs::read_to_string(config.with_file_name(FORCED_RANGE)).ok()?;
+    text.trim().parse().ok()
+}
+
 /// Why the service does not start if [`lacks_secret`].
 pub(super) const NO_SECRET: &str = "/etc/weft/weft.toml has no 'secret-file', so any machine could \
                                     join: run `weft init` or `weft join`, or set it to \"none\" to \
@@ -77,7 +90,8 @@ pub(super) fn check(
     context: &mut super::Context<'_>,
     arguments: Launch,
 ) -> Result<ExitCode, CliError> {
-    let config = config(arguments, context.socket.clone(), environment_secret()?)?;
+    let mut config = config(arguments, context.socket.clone(), environment_secret()?)?;
+    config.forced_range = forced_range(context.config.as_deref());
     crate::setup::check_service_can_read(context.config.as_deref())?;
     let mut lines = vec!["the configuration is valid".to_owned()];
     if let Err(error) = daemon::check(&config) {
@@ -132,7 +146,8 @@ pub(super) fn run(
     });
 
     let logging = arguments.logging.clone();
-    let config = config(*arguments, socket, secret.clone())?;
+    let mut config = config(*arguments, socket, secret.clone())?;
+    config.forced_range = forced_range(invocation.config_path.as_deref());
     if config.secret.is_none()
         && std::env::var_os("WEAVE_PASSWORD").is_some_and(|value| !value.is_empty())
     {
@@ -248,6 +263,7 @@ fn config(launch: Launch, socket: PathBuf, secret: Option<String>) -> Result<Con
         route_masquerade: !launch.no_route_masquerade,
         range: launch.range.0,
         former_range: launch.former_range,
+        forced_range: None,
         ipv6: ipv6(launch.ipv6_prefix, launch.range)?,
         init: launch.init,
         remove_after: launch.remove_after.map(|after| after.0),

@@ -41,10 +41,11 @@ use super::{
     args::{RouterFlags, Setup},
     error::CliError,
     exit_code::ExitCode,
-    launch::NONE,
+    launch::{FORCED_RANGE, NONE},
     peer,
 };
 use cluster::Answer;
+use conflicts::Chooser;
 use docker::Docker;
 use files::Installed;
 use host::Host;
@@ -177,20 +178,24 @@ pub(super) fn run(
     let had_bridge = nix::net::if_::if_nametoindex(router.bridge.as_str()).is_ok();
     // A config file may have been provisioned. A bridge or installed files show that Weft has run.
     let is_untouched = plan.is_first || (plan.is_new && installed.is_empty());
+    let mut forced_range = None;
     if let Some(config) = plan.config() {
         if is_untouched && !had_bridge {
-            conflicts::check_ranges(&config, &[], plan.founds, flags.force)?;
-            conflicts::check_dns_port(&config)?;
+            forced_range = conflicts::check_first(&config, &plan, token.is_some(), flags.force)?;
         } else if !is_untouched {
             let before = plan.previous_config().unwrap_or_else(|| config.clone());
             let taken = conflicts::taken_ranges(&before, history.state.as_ref());
-            conflicts::check_ranges(&config, &taken, false, flags.force)?;
+            conflicts::check_ranges(&config, &taken, Chooser::Settings, flags.force)?;
         }
     }
     host.save_flags(&mut installed)?;
     let host = &host;
 
     let service = Service::new(host, &context.socket)?;
+    if let Some(range) = forced_range {
+        let file = host.path.with_file_name(FORCED_RANGE);
+        installed.put(&file, format!("{range}\n").as_bytes(), 0o644)?;
+    }
     let had_its_ports = cluster::check_ports(context).is_ok();
     let mut rollout = Rollout::new(&service);
     let answer = match rollout.apply(host, &plan, &mut installed) {

@@ -6,6 +6,7 @@
 //! itself.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::os::unix::fs::FileTypeExt as _;
 
 use ipnet::{IpNet, Ipv4Net};
@@ -89,8 +90,9 @@ pub(super) fn check_mtu(config: &Config, mtu: u32) -> Result<(), String> {
 }
 
 /// Rejects a new IPAM range that overlaps a route of the host, because packets would go to the
-/// wrong network. A route that covers the range is accepted. So are the addresses of `saved`, the
-/// range of the previous run, and `weft status` reports that overlap.
+/// wrong network. A route that covers the range is accepted. So are a wider LAN if the range was
+/// forced, and the addresses of `saved`, the range of the previous run. `weft status` reports
+/// those two overlaps.
 async fn check_range(config: &Config, saved: Option<Ipv4Net>) -> anyhow::Result<()> {
     if saved == config.range {
         return Ok(());
@@ -104,6 +106,7 @@ async fn check_range(config: &Config, saved: Option<Ipv4Net>) -> anyhow::Result<
     let overlaps = fastpath.prerequisites.overlapping_routes(&needs).await?;
     let is_accepted = |overlap: &Overlap| {
         overlap.is_covering
+            || (overlap.is_wider_lan && config.forced_range == config.range)
             || config
                 .with_ipv6(saved)
                 .any(|old| old.contains(&overlap.shared))
@@ -125,6 +128,18 @@ pub fn overlapping_routes(config: &Config, range: IpNet) -> anyhow::Result<Vec<O
         let fastpath = Fastpath::new(config.bridge.as_str().parse()?)?;
         let needs = needs(config, &fastpath, [range].into());
         Ok(fastpath.prerequisites.overlapping_routes(&needs).await?)
+    })
+}
+
+/// Returns the interface in a VRF that the router would need to listen, or to reach `peers`.
+///
+/// # Errors
+/// Fails if the interfaces or the routes cannot be read.
+pub fn underlay_in_vrf(config: &Config, peers: &[IpAddr]) -> anyhow::Result<Option<String>> {
+    super::runtime()?.block_on(async {
+        let fastpath = Fastpath::new(config.bridge.as_str().parse()?)?;
+        let listen = config.listen.filter(|address| !address.is_unspecified());
+        Ok(fastpath.inspector().underlay_in_vrf(listen, peers).await?)
     })
 }
 

@@ -47,7 +47,7 @@ fn on_sleeve(body: impl Fn(&mut [Host], &Container, &Container) -> Result<()>) -
 }
 
 /// Whether the kernel supports a protocol, found by trying to use it.
-fn is_supported<T>(attempt: Result<T>) -> Result<bool> {
+pub(crate) fn is_supported<T>(attempt: Result<T>) -> Result<bool> {
     if std::env::var_os("WEFT_ALL_PROTOCOLS").is_some() {
         attempt.map(|_| true)
     } else {

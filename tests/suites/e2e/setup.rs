@@ -11,6 +11,7 @@ use weft_api::{Code, Diagnosis, Status};
 use weft_tests::{Machine, deadline, scenario};
 
 use crate::guide::page::shell;
+use crate::offloads::is_supported;
 
 const SOON: Duration = Duration::from_secs(30);
 /// Lists the files, links and processes that Weft may leave on a machine.
@@ -560,6 +561,73 @@ fn only_a_first_set_up_refuses_a_range_that_the_host_talks_to() -> Result<()> {
         stop_router(second)?;
         shell(second, "ip link delete weft")?;
         weft(second, "init", "", 0).map(drop)
+    })
+}
+
+#[test]
+fn only_a_join_can_be_forced_into_a_wider_lan_and_only_if_the_host_keeps_it() -> Result<()> {
+    scenario(|fabric| {
+        let machines = Machine::several(fabric, 3)?;
+        let [first, second, neighbour] = [&machines[0], &machines[1], &machines[2]];
+        weft(first, "init", "", 0)?;
+        let token = weft(first, "token", "", 0)?;
+        shell(second, "ip address add 10.0.0.2/8 dev eth0")?;
+        shell(
+            neighbour,
+            "ip address add 10.0.0.3/8 dev eth0; ip address add 10.33.0.3/8 dev eth0",
+        )?;
+        refused(second, "init --force", "", 1, "route to 10.0.0.0/8")?;
+        refused(second, "join -", &token, 1, "`--force`")?;
+        for (object, what) in [
+            ("address VERB 10.33.0.3/32 dev lo", "own address"),
+            ("route VERB 198.51.100.0/24 via 10.33.0.3", "gateway"),
+            (
+                "neighbour VERB 10.33.0.3 dev eth0 lladdr 2:0:0:0:0:1",
+                "neighbour",
+            ),
+        ] {
+            shell(second, &format!("ip {}", object.replace("VERB", "add")))?;
+            let reason = format!("{what} 10.33.0.3");
+            refused(second, "join - --force", &token, 1, &reason)?;
+            shell(second, &format!("ip {}", object.replace("VERB", "del")))?;
+        }
+        check_is_clean(second)?;
+
+        weft(second, "join - --force", &token, 0)?;
+        shell(first, "ip netns add web; weft attach web")?;
+        shell(second, "ip netns add user; weft attach user; weft expose")?;
+        let pings = "ping -c 1 -W 1 10.0.0.3 && ip netns exec user ping -c 1 -W 1 web";
+        deadline::until(pings, SOON, || shell(second, pings).map(Some))?;
+        weft(second, "uninstall --yes", "", 0)?;
+        check_is_clean(second)
+    })
+}
+
+#[test]
+fn a_first_set_up_refuses_an_underlay_in_a_vrf() -> Result<()> {
+    scenario(|fabric| {
+        let machines = Machine::several(fabric, 2)?;
+        let [first, second] = [&machines[0], &machines[1]];
+        if !is_supported(shell(second, "ip link add blue up type vrf table 10"))? {
+            return Ok(());
+        }
+        weft(first, "init", "", 0)?;
+        let token = weft(first, "token", "", 0)?;
+        shell(second, "ip link set eth0 master blue")?;
+        refused(second, "join -", &token, 1, "eth0 is in a VRF")?;
+        // Another interface helps only if it leads to the peers.
+        shell(
+            second,
+            "ip link add eth1 up type veth; ip address add 198.51.100.1/24 dev eth1",
+        )?;
+        refused(second, "join -", &token, 1, "eth0 is in a VRF")?;
+        refused(second, "init --listen 192.0.2.2", "", 1, "eth0 is in a VRF")?;
+        check_is_clean(second)?;
+        shell(
+            second,
+            "ip link set eth0 nomaster; ip link set eth1 master blue",
+        )?;
+        weft(second, "join -", &token, 0).map(drop)
     })
 }
 

@@ -14,10 +14,12 @@ use nix::sys::socket::{
     self, AddressFamily, SockFlag, SockType, SockaddrIn, SockaddrStorage, setsockopt, sockopt,
 };
 use weft_api::DNS_ADDRESS;
+use weft_gossip::Target;
 use weft_router::config::Config;
 use weft_router::daemon;
 use weft_router::store::State;
 
+use super::plan::Plan;
 use crate::ports;
 
 /// The C library's resolvers, and those behind the stubs of systemd-resolved and NetworkManager.
@@ -59,26 +61,80 @@ fn ip_address(address: &SockaddrStorage) -> Option<IpAddr> {
     four.or_else(|| Some(address.as_sockaddr_in6()?.ip().into()))
 }
 
+/// Checks a host on which Weft has never run. Returns the range if it was forced into a LAN.
+pub(super) fn check_first(
+    config: &Config,
+    plan: &Plan,
+    has_token: bool,
+    force: bool,
+) -> Result<Option<Ipv4Net>> {
+    let chooser = if has_token {
+        Chooser::Cluster
+    } else if plan.founds {
+        Chooser::Founder
+    } else {
+        Chooser::Settings
+    };
+    let takes_from_lan = check_ranges(config, &[], chooser, force)?;
+    check_dns_port(config)?;
+    if !force {
+        check_underlay(config, &plan.hints)?;
+    }
+    Ok(config.range.filter(|_| takes_from_lan))
+}
+
+/// Who has chosen the range.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Chooser {
+    /// This host alone, because it founds the cluster.
+    Founder,
+    /// A running cluster, whose token this host has.
+    Cluster,
+    /// The administrator, for all hosts.
+    Settings,
+}
+
 /// Refuses a range in which the host has a route, a resolver or the peer of a TCP connection,
 /// outside the ranges that are `taken` already. `force` accepts the last two, and a route that
-/// covers the range. Only a host that `founds` the cluster chooses the range alone.
+/// covers the range.
+///
+/// A running cluster cannot choose again, so there `force` also accepts a LAN that is wider than
+/// the range, if the host knows of nobody in that part of it. Returns whether it has done so.
 pub(super) fn check_ranges(
     config: &Config,
     taken: &[IpNet],
-    founds: bool,
+    chooser: Chooser,
     force: bool,
-) -> Result<()> {
+) -> Result<bool> {
+    let mut takes_from_lan = false;
     let is_taken = |part: IpNet| taken.iter().any(|range| range.contains(&part));
     for range in config.ranges().filter(|range| !is_taken(*range)) {
         let is_added = |address: IpAddr| range.contains(&address) && !is_taken(address.into());
         let mut routes = daemon::overlapping_routes(config, range)?;
         // A route to the whole of a former range would win once the range is wider.
         routes.retain(|route| !is_taken(route.shared) || taken.contains(&route.shared));
+        let may_take_lan = chooser == Chooser::Cluster;
+        let lan = routes
+            .extract_if(.., |route| route.is_wider_lan && may_take_lan)
+            .last();
         let (conflict, override_advice) =
             if let Some(route) = routes.iter().find(|route| !route.is_covering) {
                 (route.problem.message.clone(), "remove that route")
+            } else if lan.is_some()
+                && let Some(used) = used_address(is_added).or_else(|| lan_address(is_added))
+            {
+                (
+                    format!("range {range} would cut this host off from {used}"),
+                    "give that an address outside the range",
+                )
             } else if force {
+                takes_from_lan |= lan.is_some();
                 continue;
+            } else if let Some(lan) = lan {
+                (
+                    lan.problem.message,
+                    "give up that part of the LAN with `--force`",
+                )
             } else if let Some(used) = used_address(is_added) {
                 (
                     format!("range {range} would cut this host off from {used}"),
@@ -97,14 +153,14 @@ pub(super) fn check_ranges(
             (IpNet::V4(_), Some(free)) => format!("`--range {free}`"),
             (IpNet::V4(_), None) => "another `--range`".to_owned(),
         };
-        let advice = if founds {
+        let advice = if chooser == Chooser::Founder {
             format!("use {flag}")
         } else {
             format!("move all hosts of the cluster to {flag} (docs/ipam.md)")
         };
         bail!("{conflict}: {advice}, or {override_advice}; this host is unchanged");
     }
-    Ok(())
+    Ok(takes_from_lan)
 }
 
 fn free_range(config: &Config) -> Result<Option<IpNet>> {
@@ -119,7 +175,6 @@ fn free_range(config: &Config) -> Result<Option<IpNet>> {
 
 /// Describes a remote address that the host uses, and that Weft would take.
 fn used_address(is_added: impl Fn(IpAddr) -> bool) -> Option<String> {
-    let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let resolvers = RESOLVER_FILES.map(read).join("\n");
     let mut resolvers = resolvers.lines().filter_map(resolver);
     if let Some(address) = resolvers.find(|address| is_added(*address)) {
@@ -131,6 +186,41 @@ fn used_address(is_added: impl Fn(IpAddr) -> bool) -> Option<String> {
     // With both ends in the range, a connection is left over from an earlier installation.
     let (_, peer) = connections.find(|(own, peer)| is_added(*peer) && !is_added(*own))?;
     Some(format!("{peer}, with which it has a TCP connection"))
+}
+
+/// Describes an address on the host's links that Weft would take: its own, that of a gateway, or
+/// that of a machine with which it has exchanged packets.
+fn lan_address(is_added: impl Fn(IpAddr) -> bool) -> Option<String> {
+    let own = getifaddrs().into_iter().flatten();
+    let own = own.filter_map(|one| ip_address(&one.address?));
+    let routes = read("/proc/thread-self/net/route");
+    let gateways = routes.lines().filter_map(gateway);
+    let neighbours = read("/proc/thread-self/net/arp");
+    let neighbours = neighbours.lines().filter_map(neighbour);
+    own.map(|address| ("own address", address))
+        .chain(gateways.map(|address| ("gateway", address)))
+        .chain(neighbours.map(|address| ("neighbour", address)))
+        .find(|(_, address)| is_added(*address))
+        .map(|(what, address)| format!("its {what} {address}"))
+}
+
+fn read(path: &str) -> String {
+    fs::read_to_string(path).unwrap_or_default()
+}
+
+/// Parses a line of `/proc/net/route`, which prints the bytes of an address as a native number.
+fn gateway(line: &str) -> Option<IpAddr> {
+    let number = u32::from_str_radix(line.split_whitespace().nth(2)?, 16).ok()?;
+    Some(number.to_ne_bytes().into())
+}
+
+/// Parses a line of `/proc/net/arp`, unless that neighbour has not answered.
+fn neighbour(line: &str) -> Option<IpAddr> {
+    let columns: Vec<&str> = line.split_whitespace().collect();
+    let [address, _, flags, ..] = columns[..] else {
+        return None;
+    };
+    address.parse().ok().filter(|_| flags != "0x0")
 }
 
 /// Parses a line of `resolv.conf`.
@@ -151,9 +241,27 @@ fn connection(line: &str) -> Option<(IpAddr, IpAddr)> {
     ))
 }
 
+/// Refuses a host that reaches its peers only in a VRF, because the router's sockets are in none.
+/// `hints` are the addresses in a token.
+fn check_underlay(config: &Config, hints: &[String]) -> Result<()> {
+    let hints = hints.iter().filter_map(|hint| hint.parse().ok());
+    let targets: Vec<Target> = hints.chain(config.peers.iter().cloned()).collect();
+    // A name may lead anywhere, so one name is enough to leave the routes unjudged.
+    let peers = targets.iter().map(|target| Some(target.address()?.ip()));
+    let peers = peers.collect::<Option<Vec<_>>>().unwrap_or_default();
+    if let Some(interface) = daemon::underlay_in_vrf(config, &peers)? {
+        bail!(
+            "{interface} is in a VRF, which cannot carry Weft's traffic: give this host an address \
+             outside all VRFs, with a route to its peers, or go on without peers with `--force`; \
+             this host is unchanged"
+        );
+    }
+    Ok(())
+}
+
 /// Refuses a host with a DNS server on all addresses. After a reboot, the router would bind its
 /// port first, and that server would fail.
-pub(super) fn check_dns_port(config: &Config) -> Result<()> {
+fn check_dns_port(config: &Config) -> Result<()> {
     let is_taken = |kind| bind_dns_port(kind) == Err(Errno::EADDRINUSE);
     if config.dns && (is_taken(SockType::Datagram) || is_taken(SockType::Stream)) {
         let holder = ports::dns_holder().unwrap_or_else(|| "another process".to_owned());
