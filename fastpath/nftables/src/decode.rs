@@ -208,7 +208,7 @@ fn expression(part: &[u8]) -> Expression {
         }
         "fwd" => fwd(data),
         "hash" => ifindex(data),
-        "fib" => address_type(data),
+        "fib" => fib(data),
         "nat" => nat::decode(data),
         "ct" => ct(data).or_else(|| ct_address(data)),
         "bitwise" => mask(data),
@@ -236,6 +236,7 @@ fn meta(data: &[u8]) -> Option<Expression> {
         Meta::GroupIn,
         Meta::GroupOut,
         Meta::IndexIn,
+        Meta::KindIn,
         Meta::KindOut,
         Meta::Family,
         Meta::Protocol,
@@ -348,7 +349,7 @@ fn payload(data: &[u8]) -> Option<Expression> {
     }
 }
 
-fn address_type(data: &[u8]) -> Option<Expression> {
+fn fib(data: &[u8]) -> Option<Expression> {
     let found = (
         number(data, NFTA_FIB_DREG)?,
         number(data, NFTA_FIB_RESULT)?,
@@ -357,6 +358,9 @@ fn address_type(data: &[u8]) -> Option<Expression> {
     match found {
         (NFT_REG_1, NFT_FIB_RESULT_ADDRTYPE, NFTA_FIB_F_SADDR) => Some(Expression::SourceType),
         (NFT_REG_1, NFT_FIB_RESULT_ADDRTYPE, NFTA_FIB_F_DADDR) => Some(Expression::DestinationType),
+        (NFT_REG_1, NFT_FIB_RESULT_OIF, flags) if flags == NFTA_FIB_F_SADDR | NFTA_FIB_F_IIF => {
+            Some(Expression::ReversePath)
+        }
         _ => None,
     }
 }
@@ -392,8 +396,8 @@ fn ct_address(data: &[u8]) -> Option<Expression> {
     (number(data, NFTA_CT_DREG)? == NFT_REG_1).then_some(address)
 }
 
-/// Decodes an `immediate` expression that loads a constant. Register 3 holds only the port of a
-/// DNAT, whose address is in register 1.
+/// Decodes an `immediate` expression that loads a constant. Register 3 holds only a port of a
+/// translation.
 fn value(data: &[u8]) -> Option<Expression> {
     let value = attribute(attribute(data, NFTA_IMMEDIATE_DATA)?, NFTA_DATA_VALUE)?;
     match number(data, NFTA_IMMEDIATE_DREG)? {
@@ -418,9 +422,14 @@ fn mask(data: &[u8]) -> Option<Expression> {
 }
 
 fn masquerade(data: &[u8]) -> Option<Expression> {
-    let ours = number(data, NFTA_MASQ_FLAGS) == Some(NF_NAT_RANGE_PROTO_RANDOM_FULLY)
-        && attributes(data).all(|(kind, _)| kind == NFTA_MASQ_FLAGS);
-    ours.then_some(Expression::Masquerade)
+    let ports = [NFTA_MASQ_REG_PROTO_MIN, NFTA_MASQ_REG_PROTO_MAX].map(|kind| number(data, kind));
+    match (number(data, NFTA_MASQ_FLAGS)?, ports) {
+        (NF_NAT_RANGE_PROTO_RANDOM_FULLY, [None, None]) => Some(Expression::Masquerade),
+        (RANDOM_IN_RANGE, [Some(NFT_REG_1), Some(NFT_REG_3)]) => {
+            Some(Expression::MasqueradeToPorts)
+        }
+        _ => None,
+    }
 }
 
 /// Decodes the xtables match `-m conntrack --ctstate RELATED,ESTABLISHED,DNAT`, ignoring the

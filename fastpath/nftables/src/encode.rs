@@ -382,6 +382,11 @@ fn expression(into: &mut Attributes<'_>, part: &Expression) {
             data.number(NFTA_META_SREG, NFT_REG_1);
         }),
         Expression::SourceType => named("fib", &|data| address_type(data, NFTA_FIB_F_SADDR)),
+        Expression::ReversePath => named("fib", &|data| {
+            data.number(NFTA_FIB_DREG, NFT_REG_1);
+            data.number(NFTA_FIB_RESULT, NFT_FIB_RESULT_OIF);
+            data.number(NFTA_FIB_FLAGS, NFTA_FIB_F_SADDR | NFTA_FIB_F_IIF);
+        }),
         Expression::DestinationType => named("fib", &|data| address_type(data, NFTA_FIB_F_DADDR)),
         Expression::Dnat { version, with_port } => {
             let port = with_port.then(|| register(version.length()));
@@ -501,6 +506,11 @@ fn expression(into: &mut Attributes<'_>, part: &Expression) {
                 data.number(NFTA_MASQ_FLAGS, NF_NAT_RANGE_PROTO_RANDOM_FULLY)
             });
         }
+        Expression::MasqueradeToPorts => named("masq", &|data| {
+            data.number(NFTA_MASQ_FLAGS, RANDOM_IN_RANGE);
+            data.number(NFTA_MASQ_REG_PROTO_MIN, NFT_REG_1);
+            data.number(NFTA_MASQ_REG_PROTO_MAX, NFT_REG_3);
+        }),
         Expression::Established => named("match", &established),
         // `Reject` and `Other` come only from decoding. No desired table contains them, so they are
         // not fully encoded.
@@ -645,6 +655,7 @@ pub(crate) fn meta_key(meta: Meta) -> u32 {
         Meta::GroupIn => NFT_META_IIFGROUP,
         Meta::GroupOut => NFT_META_OIFGROUP,
         Meta::IndexIn => NFT_META_IIF,
+        Meta::KindIn => NFT_META_IIFKIND,
         Meta::KindOut => NFT_META_OIFKIND,
         Meta::Family => NFT_META_NFPROTO,
         Meta::Protocol => NFT_META_L4PROTO,

@@ -44,6 +44,7 @@ pub const IIFGROUP: Field = meta(Meta::GroupIn);
 /// The link group of the output interface.
 pub const OIFGROUP: Field = meta(Meta::GroupOut);
 pub(crate) const IIF: Field = meta(Meta::IndexIn);
+pub(crate) const IIFKIND: Field = meta(Meta::KindIn);
 pub(crate) const OIFKIND: Field = meta(Meta::KindOut);
 pub(crate) const IIFTYPE: Field = meta(Meta::LinkType);
 pub(crate) const META_NFPROTO: Field = meta(Meta::Family);

@@ -218,6 +218,9 @@ pub enum Expression {
     DestinationType,
     /// Loads the source's address type (`fib saddr type`).
     SourceType,
+    /// Loads the ifindex of the input interface if the route to the source leaves there, and else 0
+    /// (`fib saddr . iif oif`).
+    ReversePath,
     /// Loads a field of the packet's conntrack entry (`ct`).
     Ct(CtKey),
     /// Loads the source address of the original or the reply tuple of the conntrack entry.
@@ -311,6 +314,9 @@ pub enum Expression {
     /// Rewrites the source to the egress interface's address and a random port
     /// (`masquerade fully-random`).
     Masquerade,
+    /// The same with a port between the one in the register and the one from the preceding
+    /// [`Expression::Port`].
+    MasqueradeToPorts,
     /// Rewrites the destination to the address in the register (DNAT). No later chain can translate
     /// it again.
     Dnat {
@@ -319,7 +325,7 @@ pub enum Expression {
         /// Whether a new port follows the address in the register.
         with_port: bool,
     },
-    /// Loads the port for [`Expression::DnatToPort`] into a separate register.
+    /// Loads a port for the following translation into a separate register.
     Port(u16),
     /// Rewrites the destination to the address in the register and the port from the preceding
     /// [`Expression::Port`].
@@ -371,6 +377,8 @@ pub enum Meta {
     GroupOut,
     /// The ifindex of the input interface, or 0 (`iif`).
     IndexIn,
+    /// The driver of the input interface (`iifkind`). A physical NIC matches nothing.
+    KindIn,
     /// The driver of the output interface (`oifkind`).
     KindOut,
     /// IPv4 or IPv6 (`nfproto`).

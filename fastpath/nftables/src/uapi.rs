@@ -126,6 +126,8 @@ pub(crate) const NFTA_LIMIT_BURST: u16 = 3;
 pub(crate) const NFTA_LIMIT_TYPE: u16 = 4;
 pub(crate) const NFTA_LIMIT_FLAGS: u16 = 5;
 pub(crate) const NFTA_MASQ_FLAGS: u16 = 1;
+pub(crate) const NFTA_MASQ_REG_PROTO_MIN: u16 = 2;
+pub(crate) const NFTA_MASQ_REG_PROTO_MAX: u16 = 3;
 pub(crate) const NFTA_HASH_SREG: u16 = 1;
 pub(crate) const NFTA_HASH_DREG: u16 = 2;
 pub(crate) const NFTA_HASH_LEN: u16 = 3;
@@ -222,6 +224,7 @@ pub(crate) const NFT_META_NFPROTO: u32 = 15;
 pub(crate) const NFT_META_L4PROTO: u32 = 16;
 pub(crate) const NFT_META_IIFGROUP: u32 = 21;
 pub(crate) const NFT_META_OIFGROUP: u32 = 22;
+pub(crate) const NFT_META_IIFKIND: u32 = 26;
 pub(crate) const NFT_META_OIFKIND: u32 = 27;
 pub(crate) const NFT_PAYLOAD_CSUM_INET: u32 = 1;
 /// The offsets of the TTL and of the checksum in the IPv4 header.
@@ -232,6 +235,8 @@ pub(crate) const NFT_PAYLOAD_NETWORK_HEADER: u32 = 1;
 pub(crate) const NFT_PAYLOAD_TRANSPORT_HEADER: u32 = 2;
 /// `linux/netfilter/nf_nat.h`.
 pub(crate) const NF_NAT_RANGE_PROTO_RANDOM_FULLY: u32 = 16;
+/// The same with `NF_NAT_RANGE_PROTO_SPECIFIED`, without which the kernel ignores a port range.
+pub(crate) const RANDOM_IN_RANGE: u32 = NF_NAT_RANGE_PROTO_RANDOM_FULLY | 2;
 pub(crate) const NF_DROP: u32 = 0;
 pub(crate) const NF_ACCEPT: u32 = 1;
 /// The verdict codes -3, -4 and -5, which are unsigned on the wire.

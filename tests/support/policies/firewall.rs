@@ -155,6 +155,7 @@ fn meta(field: Meta, packet: &Packet) -> Vec<u8> {
         | Meta::PacketType
         | Meta::EtherType
         | Meta::IndexIn
+        | Meta::KindIn
         | Meta::KindOut
         | Meta::LinkType => {
             panic!("policies do not use {field:?}")

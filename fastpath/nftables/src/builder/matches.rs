@@ -3,7 +3,7 @@
 use super::RuleBuilder;
 use crate::field::{
     CT_DIRECTION, CT_LABEL, CT_MARK, CT_STATE, CT_STATUS, ETHER_TYPE, FIB_DADDR_TYPE,
-    FIB_SADDR_TYPE, ICMP_TYPE, IIF, IIFGROUP, IIFNAME, IIFTYPE, META_L4PROTO, META_MARK,
+    FIB_SADDR_TYPE, ICMP_TYPE, IIF, IIFGROUP, IIFKIND, IIFNAME, IIFTYPE, META_L4PROTO, META_MARK,
     META_NFPROTO, META_PKTTYPE, META_PROTOCOL, OIFGROUP, OIFKIND, OIFNAME, TH_DPORT, TH_SPORT,
 };
 use crate::ip_version::IpVersion;
@@ -80,6 +80,11 @@ impl RuleBuilder {
         self.eq(IIF, 0_u32)
             .eq(OIFKIND, "bridge")
             .ne(FIB_SADDR_TYPE, RTN_LOCAL)
+    }
+
+    /// `meta iifkind bridge`
+    pub fn iifkind_bridge(self) -> Self {
+        self.eq(IIFKIND, "bridge")
     }
 
     /// `meta iiftype ether`. Outside the bridge family, it must precede an Ethernet field.
@@ -237,6 +242,13 @@ impl RuleBuilder {
     /// `fib saddr type != local`
     pub fn fib_saddr_not_local(self) -> Self {
         self.ne(FIB_SADDR_TYPE, RTN_LOCAL)
+    }
+
+    /// `fib saddr . iif oif != 0`: the route to the source leaves by the input interface. Only for
+    /// `prerouting`.
+    pub fn has_reverse_path(self) -> Self {
+        self.push(Expression::ReversePath)
+            .push(Expression::IsNot(0_u32.into_bytes()))
     }
 
     /// `fib daddr type local`: the destination is an address of this host.

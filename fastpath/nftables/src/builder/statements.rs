@@ -129,6 +129,15 @@ impl RuleBuilder {
         self.push(Expression::Masquerade).build()
     }
 
+    /// `masquerade to :<first>-<last> fully-random`. `nft` can load it only after
+    /// [`Self::l4proto`].
+    pub fn masquerade_to_ports(self, first: u16, last: u16) -> Rule {
+        self.push(Expression::Value(first.into_bytes()))
+            .push(Expression::Port(last))
+            .push(Expression::MasqueradeToPorts)
+            .build()
+    }
+
     /// `snat to <address>`
     pub fn snat_to(self, address: IpAddr) -> Rule {
         self.push(Expression::Value(address.into_bytes()))
