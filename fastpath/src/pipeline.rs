@@ -79,7 +79,7 @@ base_chains! {
 
     // A packet enters the IP stack. Conntrack has priority -200, and ordinary DNAT has -100.
     FILTER_PREROUTING = Inet "", Prerouting filter -300,
-        "Drops loopback addresses from containers";
+        "Drops loopback addresses from containers, and containers' addresses from NICs";
     SECONDARY_PACKETS = Inet "other", Prerouting filter -300,
         "Keeps containers' other interfaces from the mesh ports";
     GATEWAY_PERMITS_IN = Inet "permit", Prerouting filter -290,

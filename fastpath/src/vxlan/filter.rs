@@ -13,7 +13,8 @@
 //!   container;
 //! - what the host's programs send from its SNAT address, which other hosts exempt from policies;
 //! - container traffic from or to the host's loopback addresses;
-//! - packets that other machines route to containers through this host (see `filter/inbound.rs`);
+//! - packets that other machines route to containers through this host, or send to this host with a
+//!   container's address (see `filter/inbound.rs`);
 //! - packets from other hosts that would leave the overlay here without permission, and connections
 //!   to this host while it is not exposed (see `filter/outbound.rs`).
 //!

@@ -578,6 +578,7 @@ impl DesiredKernel {
         let approved = Vec::from_iter(rules.subnets.approved());
         filter.inbound = Inbound::new(&links.bridge, &links.ranges, &links.addresses, &approved);
         filter.inbound.has_subnet_clients = !rules.subnets.clients.is_empty();
+        filter.inbound.secondary.clone_from(&rules.other_ingress);
         filter
     }
 }

@@ -196,3 +196,29 @@ fn routed_subnets_reach_containers_but_never_with_the_address_of_one() -> Result
         site.drops("198.51.100.7".parse()?, targets[0], &server, NOT_ROUTED)
     })
 }
+
+#[test]
+fn a_server_of_the_host_takes_no_machine_for_a_container() -> Result<()> {
+    scenario(|fabric| {
+        let site = Site::new(fabric, &[])?;
+        let host = &site.hosts[0];
+        host.expect(&["expose"])?;
+        let server = host
+            .netns()
+            .run(|| Ok(UdpSocket::bind((Ipv6Addr::UNSPECIFIED, PORT))?))?;
+        server.set_read_timeout(Some(Duration::from_millis(200)))?;
+        let own: [IpAddr; 2] = [host.address().into(), "fd99::1".parse()?];
+        let [honest, forged] = [site.lan_addresses()?, site.impersonate()?];
+        for ((to, honest), forged) in own.into_iter().zip(honest).zip(forged) {
+            site.delivers(honest, (to, PORT).into(), &server)?;
+            site.drops(forged, (to, PORT).into(), &server, SPOOFED)?;
+        }
+
+        // The administrator may route an unused part of the range elsewhere.
+        site.lan.netns().ip("addr add 10.47.200.9/32 dev lo")?;
+        let via = site.lan.address();
+        host.netns()
+            .ip(&format!("route add 10.47.200.0/24 via {via}"))?;
+        site.delivers("10.47.200.9".parse()?, (own[0], PORT).into(), &server)
+    })
+}

@@ -28,21 +28,38 @@
 //!
 //! The host's own packets, and those that IPVS resends, traverse the `output` hook and are not
 //! affected.
+//!
+//! The host's own servers must not take a machine of the LAN for a container either. Under a loose
+//! `rp_filter` they would, and would send their replies to that container:
+//!
+//! ```text
+//! chain prerouting { iifgroup != <ours> ip saddr <range> jump range_source }
+//! chain range_source {
+//!   iifname lo return
+//!   fib saddr . iif oif != 0 return            # the host has a route there
+//!   iifname @secondary return                  # a container, by another interface
+//!   ip daddr <routed subnet> return            # its announcer may not masquerade
+//!   meta iifkind bridge fib daddr type != local return         # perhaps only between its guests
+//!   fib daddr type != { unicast, unreachable } counter drop
+//! }
+//! ```
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
 use weft_nftables::field::Field;
-use weft_nftables::{Chain, CtDirection, IpVersion, Rule, state, status};
+use weft_nftables::{Chain, CtDirection, IpVersion, Rule, Set, Table, state, status};
 use weft_problem::DropReason;
 
 use crate::drops::{Blame, DropExt as _};
-use crate::names::BridgeName;
+use crate::names::{BridgeName, GROUP};
 use crate::pipeline::{FROM_GUEST, MarkExt as _, marks_of, route_marks_of};
 
 /// The name of the chain.
 pub(super) const CHAIN: &str = "inbound";
+const RANGE_SOURCE: &str = "range_source";
+const SECONDARY: &str = "secondary";
 
 /// What may enter the bridge from the host's other interfaces. The default admits nothing.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -58,6 +75,8 @@ pub struct Inbound {
     /// Whether containers send to other hosts' subnets from their ports on other bridges (see
     /// `subnets`).
     pub has_subnet_clients: bool,
+    /// Other programs' interfaces that receive packets from our containers.
+    pub secondary: BTreeSet<String>,
 }
 
 impl Inbound {
@@ -78,6 +97,7 @@ impl Inbound {
             ranges: IpNet::aggregate(&ranges.iter().chain(&own).map(IpNet::trunc).collect()),
             is_gateway: !own.is_empty(),
             has_subnet_clients: false,
+            secondary: BTreeSet::new(),
             routed: routed.iter().map(IpNet::trunc).collect(),
         }
     }
@@ -112,6 +132,49 @@ impl Inbound {
         }
         rules.push(Rule::new(DropReason::InboundNotRouted).drop_counted(Blame::Destination));
         Chain::regular(rules)
+    }
+
+    /// Adds the chain for packets to this host with a container's address as their source. Returns
+    /// the rules of `prerouting` that lead there.
+    pub(super) fn add_range_source(&self, table: &mut Table) -> Vec<Rule> {
+        if self.ranges.is_empty() {
+            return Vec::new();
+        }
+        let mut rules = vec![
+            Rule::new("from this host").iifname("lo").return_(),
+            Rule::new("by the host's route")
+                .has_reverse_path()
+                .return_(),
+            Rule::new("from a container")
+                .iifname_in(SECONDARY)
+                .return_(),
+        ];
+        let routed = self.routed.iter();
+        rules.extend(routed.map(|subnet| {
+            Rule::new("to a routed subnet")
+                .inet_daddr(*subnet)
+                .return_()
+        }));
+        rules.extend([
+            Rule::new("across another bridge")
+                .iifkind_bridge()
+                .fib_daddr_not_local()
+                .return_(),
+            Rule::new(DropReason::InboundSpoofed)
+                .fib_daddr_not_unicast()
+                .counter()
+                .drop(),
+        ]);
+        table.add_chain(RANGE_SOURCE, Chain::regular(rules));
+        table.add_set(SECONDARY, Set::interfaces(&self.secondary));
+
+        let dispatch = self.ranges.iter().map(|range| {
+            Rule::new("from the range, by another interface")
+                .iifgroup_not(GROUP)
+                .inet_saddr(*range)
+                .jump(RANGE_SOURCE)
+        });
+        dispatch.collect()
     }
 
     /// Returns the rules that accept the packets that a container or the administrator has asked

@@ -14,6 +14,7 @@
 //!     type filter hook prerouting priority -300; policy accept;
 //!     ip daddr 127.0.0.0/8 iifgroup <ours> counter drop
 //!     ip saddr 127.0.0.0/8 iifgroup <ours> counter drop
+//!     iifgroup != <ours> ip saddr <range> jump range_source    # see `inbound`
 //!   }
 //!   chain input {                                          # packets to this host
 //!     type filter hook input priority -300; policy accept;
@@ -169,7 +170,8 @@ const _: () = assert!(
 /// Builds the table for a filter.
 pub(super) fn table(filter: &Filter) -> Table {
     let mut table = Table::default();
-    table.add_chain("prerouting", prerouting());
+    let from_range = filter.inbound.add_range_source(&mut table);
+    table.add_chain("prerouting", prerouting(from_range));
     table.add_chain("input", input(filter));
     table.add_chain("forward", forward(filter));
     table.add_chain(CONTAINER, container(filter));
@@ -207,7 +209,7 @@ pub(super) fn table(filter: &Filter) -> Table {
     with_counters(table)
 }
 
-fn prerouting() -> Chain {
+fn prerouting(from_range: Vec<Rule>) -> Chain {
     let rules = [IP_DADDR, IP_SADDR].map(|address| {
         // The first comparison with 127 ends the rule cheaply for most packets. It is repeated
         // after `nfproto`, because only there can `nft` print it as an IP address.
@@ -218,7 +220,7 @@ fn prerouting() -> Chain {
             .iifgroup(GROUP)
             .drop_counted(Blame::Source)
     });
-    pipeline::FILTER_PREROUTING.with(rules.into())
+    pipeline::FILTER_PREROUTING.with(rules.into_iter().chain(from_range).collect())
 }
 
 fn input(filter: &Filter) -> Chain {
