@@ -304,6 +304,7 @@ impl Enforcement {
         }
     }
 
+    #[expect(dead_code, reason = "every host locks its tables")]
     pub(crate) fn is_protected(&self) -> bool {
         self.is_protected
     }

@@ -197,3 +197,14 @@ pub fn port_drops(netns: &Netns) -> Result<BTreeMap<String, u64>> {
     }
     Ok(dropped)
 }
+
+/// Tells the later routers of a host that the kernel is Linux 6.1. They then lock no table, so
+/// another program can change or flush their rules.
+pub fn pretend_old_kernel(host: &mut crate::Host) -> Result<()> {
+    let file = host.state_dir().with_file_name("osrelease");
+    std::fs::write(&file, "6.1.0\n")?;
+    let mount = "mount --bind \"$0\" /proc/sys/kernel/osrelease && exec \"$@\"";
+    let file = file.to_string_lossy();
+    host.set_under(&["unshare", "--mount", "sh", "-c", mount, &file]);
+    Ok(())
+}

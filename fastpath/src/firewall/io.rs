@@ -185,9 +185,8 @@ impl Firewall {
 
     /// Sets the ownership of each table. Call it after [`Self::converge`].
     ///
-    /// If `enforcement` asks for protection, other processes can no longer change or remove the
-    /// filtering tables (Linux 6.9 or later). The tables for routed subnets are also protected
-    /// whenever there are such subnets. Tables that need a running router vanish with its process.
+    /// Other processes can then no longer change or remove the filtering tables (Linux 6.9 or
+    /// later). Tables that need a running router vanish with its process.
     ///
     /// No table is owned while the host's saved ruleset has copies of ours, because the kernel
     /// would then reject that whole file.
@@ -204,16 +203,14 @@ impl Firewall {
             // a saved ruleset that has it with other flags.
             let filters = matches!(
                 component,
-                Component::SourceFilter | Component::Policies | Component::PortRules
+                Component::SourceFilter
+                    | Component::Policies
+                    | Component::PortRules
+                    | Component::SubnetRules
             );
-            let is_wanted = if *component == Component::SubnetRules {
-                enforcement.is_protected() || self.routing.has_subnets
-            } else {
-                enforcement.is_protected() && filters
-            };
             let ownership = if can_own && ends_with_router(connection.table_id(), &self.bridge) {
                 Ownership::Transient
-            } else if can_protect && is_wanted {
+            } else if can_protect && filters {
                 Ownership::Persistent
             } else {
                 Ownership::Shared

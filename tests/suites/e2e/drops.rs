@@ -124,6 +124,7 @@ fn each_limit_and_rule_names_its_container_and_the_setting_that_lifts_it() -> Re
 fn a_full_set_of_counters_lets_no_frame_through() -> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(1)?;
+        kernel::pretend_old_kernel(&mut hosts[0])?;
         mesh(&mut hosts, &[])?;
         let (host, culprit) = (&hosts[0], attach_each(fabric, &hosts)?.remove(0));
         let elements: Vec<String> = (0..1024)

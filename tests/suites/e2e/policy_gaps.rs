@@ -142,9 +142,7 @@ fn a_flush_of_the_ruleset_opens_nothing_also_after_a_restart() -> Result<()> {
             host.wait_ready()?;
         }
         apply(fabric, &host, "")?;
-        deadline::until_true("protection ends with the last policy", LIMIT, || {
-            Ok(owned(&host)? == 0)
-        })?;
+        ensure!(owned(&host)? >= 2, "the locks end with the last policy");
         apply(fabric, &host, JAIL)?;
         host.expect(&["reset", "--force"])?;
         ensure!(

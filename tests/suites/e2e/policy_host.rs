@@ -153,13 +153,13 @@ fn no_frame_reaches_the_host_on_a_veth() -> Result<()> {
                 "from {interface:?}"
             );
         }
-        host.freeze()?;
+        host.kill()?;
         shell(&host, "nft flush ruleset")?;
         for interface in interfaces {
             deadline::until_true("a frame arrives without the rules", LIMIT, || {
                 arrives(interface, &[3])
             })?;
         }
-        host.thaw()
+        Ok(())
     })
 }

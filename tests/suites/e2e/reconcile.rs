@@ -99,6 +99,7 @@ fn all_as_before(host: &Netns, before: &str, limit: Duration) -> Result<()> {
 fn repaired(damage: impl Fn(&Netns) -> Result<()>) -> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(2)?;
+        kernel::pretend_old_kernel(&mut hosts[0])?;
         mesh(&mut hosts, &[])?;
         let mut containers = Vec::new();
         for (host, name) in [(&hosts[0], "c1"), (&hosts[0], "d1"), (&hosts[1], "c2")] {

@@ -54,6 +54,7 @@ fn a_router_whose_netlink_calls_fail_now_and_then_converges_and_what_others_dele
         let mut hosts = fabric.hosts(2)?;
         let flaky = Flaky::compile(fabric)?;
         let seed = std::env::var("WEFT_SEED").map_or(Ok(7), |text| text.parse())?;
+        kernel::pretend_old_kernel(&mut hosts[0])?;
         flaky.enable(&mut hosts[0], ONE_IN, seed);
         mesh(&mut hosts, &[])?;
         let containers = attach_each(fabric, &hosts)?;
