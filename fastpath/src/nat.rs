@@ -11,6 +11,7 @@ use weft_nftables::{Family, Table, TableChange, TableId, Translation};
 
 use crate::names::{BridgeName, table_name};
 
+pub(crate) mod ephemeral;
 mod port;
 pub(crate) mod rules;
 mod stale;

@@ -20,6 +20,7 @@ use crate::MacAddr;
 use crate::firewall::leaks::LeakFilter;
 use crate::names::{BridgeName, table_name};
 use crate::nat::Nat;
+use crate::nat::ephemeral::EphemeralPorts;
 use crate::policy::secondary::{self, GatewayBridge};
 use crate::subnets::SubnetRoutes;
 use crate::vip::DesiredVips;
@@ -141,18 +142,20 @@ impl HostRules {
     pub(crate) fn plan_masquerade(
         &self,
         bridge: &BridgeName,
+        ports: EphemeralPorts,
         found: Option<&Table>,
     ) -> Vec<TableChange> {
-        plan_masquerade(self.masquerade.as_ref(), bridge, found, MASQUERADE)
+        plan_masquerade(self.masquerade.as_ref(), bridge, ports, found, MASQUERADE)
     }
 
     /// Plans the IPv6 masquerade table.
     pub(crate) fn plan_masquerade6(
         &self,
         bridge: &BridgeName,
+        ports: EphemeralPorts,
         found: Option<&Table>,
     ) -> Vec<TableChange> {
-        plan_masquerade(self.masquerade6.as_ref(), bridge, found, MASQUERADE6)
+        plan_masquerade(self.masquerade6.as_ref(), bridge, ports, found, MASQUERADE6)
     }
 
     /// Plans the changes to the nftables table for local ports. Without rate limits, the table is
@@ -209,13 +212,14 @@ impl HostRules {
 fn plan_masquerade(
     desired: Option<&Masquerade>,
     bridge: &BridgeName,
+    ports: EphemeralPorts,
     found: Option<&Table>,
     what: &'static str,
 ) -> Vec<TableChange> {
     let Some(desired) = desired else {
         return Table::plan_removal(found, what);
     };
-    let table = desired.table(bridge);
+    let table = desired.table(bridge, ports);
     Table::plan(Some(&table), found, what, &desired.to_string())
 }
 

@@ -25,6 +25,7 @@ use crate::io::release::{Release, release};
 use crate::io::{Teardown, settings};
 use crate::names::{BridgeName, is_table_of};
 use crate::nat::Protocol;
+use crate::nat::ephemeral::EphemeralPorts;
 use crate::native;
 use crate::policy::{self, Enforcement, denied, frames_table_id, permits};
 use crate::problem::Component;
@@ -79,6 +80,7 @@ impl Firewall {
             conntrack_limits: None,
             routing: Arc::new(HostRouting {
                 opened: forwarding::tagged(),
+                ephemeral_ports: ephemeral_ports(),
                 ..HostRouting::default()
             }),
             conntrack: ConntrackCleaner::open(),
@@ -106,6 +108,16 @@ impl Firewall {
         });
         let has_changed = self.conntrack_limits != conntrack_limits;
         self.conntrack_limits = conntrack_limits;
+        has_changed
+    }
+
+    /// Reads the host's range of ephemeral ports again. Returns whether it has changed.
+    pub fn update_ephemeral_ports(&mut self) -> bool {
+        let ports = ephemeral_ports();
+        let has_changed = self.routing.ephemeral_ports != ports;
+        if has_changed {
+            Arc::make_mut(&mut self.routing).ephemeral_ports = ports;
+        }
         has_changed
     }
 
@@ -468,4 +480,10 @@ impl Firewall {
         }
         done.errors.extend(report.unmet);
     }
+}
+
+fn ephemeral_ports() -> EphemeralPorts {
+    let text = settings::read::<String>("net/ipv4/ip_local_port_range");
+    text.and_then(|text| EphemeralPorts::parse(&text))
+        .unwrap_or_default()
 }

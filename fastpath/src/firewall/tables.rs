@@ -111,13 +111,11 @@ pub(super) fn ends_with_router(id: &TableId, bridge: &BridgeName) -> bool {
 
 /// Returns the table of the leak filter.
 pub fn leak_table<'a>(bridge: &BridgeName, filter: &'a LeakFilter) -> OwnTable<'a> {
-    OwnTable {
-        component: Component::LeakFilter,
-        id: leaks::table_id(bridge),
-        stage: Stage::Alone,
-        plan: Box::new(|found, host| filter.plan(&host.vrfs, found)),
-        only_beside_nat: false,
-    }
+    table_for_host(
+        Component::LeakFilter,
+        leaks::table_id(bridge),
+        |found, host| filter.plan(&host.vrfs, found),
+    )
 }
 
 /// Returns the tables that evaluate packets and frames. No other policy table has the addresses of
@@ -222,15 +220,15 @@ fn tables_of_host_rules<'a>(
     };
     let [persistent, with_router, egress] = vip_tables(bridge, &rules.vips);
     vec![
-        table(
+        table_for_host(
             Component::Translation,
             host_rules::masquerade_table_id(bridge),
-            |found| rules.plan_masquerade(bridge, found),
+            |found, host| rules.plan_masquerade(bridge, host.ephemeral_ports, found),
         ),
-        table(
+        table_for_host(
             Component::Translation,
             host_rules::masquerade6_table_id(bridge),
-            |found| rules.plan_masquerade6(bridge, found),
+            |found, host| rules.plan_masquerade6(bridge, host.ephemeral_ports, found),
         ),
         table(
             Component::Translation,
@@ -268,6 +266,14 @@ fn table<'a>(
     id: TableId,
     plan: impl Fn(Option<&Table>) -> Vec<TableChange> + Send + 'a,
 ) -> OwnTable<'a> {
+    table_for_host(component, id, move |found, _| plan(found))
+}
+
+fn table_for_host<'a>(
+    component: Component,
+    id: TableId,
+    plan: impl Fn(Option<&Table>, &HostRouting) -> Vec<TableChange> + Send + 'a,
+) -> OwnTable<'a> {
     let is_policy_or_nat = matches!(
         component,
         Component::Policies | Component::Translation | Component::HostPorts | Component::VipRules
@@ -281,7 +287,7 @@ fn table<'a>(
         component,
         id,
         stage,
-        plan: Box::new(move |found, _| plan(found)),
+        plan: Box::new(plan),
         only_beside_nat: false,
     }
 }

@@ -8,6 +8,7 @@ use ipnet::IpNet;
 use super::forwarding::Forwarding;
 use super::{OwnSubnet, SubnetRoutes};
 use crate::MacAddr;
+use crate::nat::ephemeral::EphemeralPorts;
 
 /// The routes and interfaces of the host that subnet routes and forwarding depend on.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -28,6 +29,8 @@ pub struct HostRouting {
     pub(crate) vrfs: BTreeSet<String>,
     /// The interfaces that forward only because Weft has enabled that.
     pub(crate) opened: BTreeSet<Forwarding>,
+    /// The ports from which the host's own programs connect.
+    pub(crate) ephemeral_ports: EphemeralPorts,
 }
 
 /// A unicast route of the host.

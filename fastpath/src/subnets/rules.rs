@@ -488,22 +488,17 @@ impl SubnetRules<'_> {
                 .mark(self.mark(HERE))
         };
         if self.subnets.masquerades {
-            rules.push(
-                Rule::new("to a subnet of this host")
-                    .with(exits_here)
-                    .masquerade(),
-            );
+            let rule = Rule::new("to a subnet of this host").with(exits_here);
+            rules.extend(self.host.ephemeral_ports.masquerade(rule));
         }
         // A Weft host accepts no container's address from a NIC.
         for range in &self.subnets.ranges {
             let ip = IpVersion::of(range.addr());
-            rules.push(
-                Rule::new("to a host that runs Weft")
-                    .with(exits_here)
-                    .inet_saddr(*range)
-                    .ip_daddr_in(ip, &ip.name("peers"))
-                    .masquerade(),
-            );
+            let rule = Rule::new("to a host that runs Weft")
+                .with(exits_here)
+                .inet_saddr(*range)
+                .ip_daddr_in(ip, &ip.name("peers"));
+            rules.extend(self.host.ephemeral_ports.masquerade(rule));
         }
         rules
     }

@@ -6,7 +6,7 @@
 //!   chain postrouting {
 //!     type nat hook postrouting priority 100; policy accept;
 //!     ip saddr <range> ip daddr != <range> ip daddr != 224.0.0.0/4 oifname != <bridge>
-//!       masquerade fully-random
+//!       masquerade fully-random                    # from the ports of `nat::ephemeral`
 //!     ip saddr != <range> ip daddr <range> oifname <bridge> fib saddr type local
 //!       masquerade fully-random
 //!     ip saddr != <range> ip daddr <range> oifname <bridge> ct status dnat
@@ -38,6 +38,7 @@ use ipnet::IpNet;
 use weft_nftables::{Element, IpVersion, Rule, RuleBuilder, Set, Table, status};
 
 use crate::names::BridgeName;
+use crate::nat::ephemeral::EphemeralPorts;
 use crate::pipeline::{self, MarkExt as _, route_marks_of};
 
 /// The name of the nftables set that holds the addresses of this host's containers.
@@ -89,14 +90,14 @@ impl Masquerade {
     }
 
     /// Builds the nftables table.
-    pub fn table(&self, bridge: &BridgeName) -> Table {
+    pub(crate) fn table(&self, bridge: &BridgeName, ports: EphemeralPorts) -> Table {
         let ip = IpVersion::of(self.range.addr());
         let base = match ip {
             IpVersion::V4 => pipeline::MASQUERADE4,
             IpVersion::V6 => pipeline::MASQUERADE6,
         };
         let here = self.here.iter().copied().map(Element::Address);
-        let mut rules = self.outward_rules(ip, bridge);
+        let mut rules = self.outward_rules(ip, bridge, ports);
         rules.extend(self.inward_rules(ip, bridge));
 
         let mut table = Table::default();
@@ -106,7 +107,12 @@ impl Masquerade {
     }
 
     /// Returns the rules for connections from containers.
-    fn outward_rules(&self, ip: IpVersion, bridge: &BridgeName) -> Vec<Rule> {
+    fn outward_rules(
+        &self,
+        ip: IpVersion,
+        bridge: &BridgeName,
+        ports: EphemeralPorts,
+    ) -> Vec<Rule> {
         let multicast = match ip {
             IpVersion::V4 => IpNet::new_assert(Ipv4Addr::new(224, 0, 0, 0).into(), 4),
             IpVersion::V6 => {
@@ -132,7 +138,7 @@ impl Masquerade {
         }
         if self.outward {
             for range in self.ranges() {
-                rules.push(Rule::new(OUTWARD).with(leaves(range)).masquerade());
+                rules.extend(ports.masquerade(Rule::new(OUTWARD).with(leaves(range))));
             }
         } else {
             // The server would reply on its Weft interface, past the DNAT.

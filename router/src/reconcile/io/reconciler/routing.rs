@@ -18,8 +18,9 @@ pub(super) async fn observe(
     changed: &Changed,
     status: &mut KernelStatus,
 ) -> bool {
+    let has_other_ports = changed.settings && fastpath.firewall.update_ephemeral_ports();
     if !is_due(changed) {
-        return false;
+        return has_other_ports;
     }
     if changed.routes {
         fastpath.subnets.routes_changed();
@@ -31,7 +32,7 @@ pub(super) async fn observe(
     status.problems.set(Component::SubnetGuard, result.err());
     status.reach = routing.reach(subnets);
     status.on_link = subnets.on_link(routing);
-    *routing != before
+    has_other_ports || *routing != before
 }
 
 /// Writes the *guard*: routes and routing rules that keep packets for remote subnets in the overlay
