@@ -2,6 +2,7 @@
 //! problems.
 
 mod affecting;
+mod close_wait;
 #[expect(clippy::wildcard_enum_match_arm, reason = "newer kernels send more")]
 mod inspector;
 mod named;
@@ -96,8 +97,9 @@ impl Prerequisites {
         ranges::add_unreachable(&self.kernel, &self.bridge, prefixes).await
     }
 
-    /// Removes the routes of `guard_ranges`, and resets `src_valid_mark` where Weft has set it.
+    /// Removes the routes of `guard_ranges`, and resets the sysctls that Weft has set.
     pub(crate) async fn teardown(&self) -> Result<(), Error> {
+        close_wait::restore(&self.kernel).await?;
         for nic in settings::interfaces() {
             let path = format!("net/ipv4/conf/{nic}/src_valid_mark");
             if settings::read(&path) == Some(MARK_IS_VALID) {
@@ -264,6 +266,11 @@ impl Prerequisites {
         let mut problems = Vec::new();
         for setting in needed(needs, &self.nics) {
             problems.extend(self.keep_setting(&setting).await);
+        }
+
+        // A pod cannot write this sysctl, but there kube-proxy does.
+        if let Err(error) = close_wait::raise(&self.kernel).await {
+            tracing::trace!(%error, "cannot prolong half-closed connections");
         }
 
         let now = Instant::now().into_std();

@@ -8,6 +8,7 @@ mod chain;
 mod cipher;
 mod cli;
 mod connectivity;
+mod conntrack;
 mod datapath;
 mod decisions;
 mod delivery;

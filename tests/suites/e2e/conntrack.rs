@@ -1,0 +1,74 @@
+//! The host's connection tracking: its timeouts, and the ports of masqueraded connections.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use weft_tests::traffic::{bind_udp, wait_reaches};
+use weft_tests::{Host, deadline, scenario};
+
+use crate::policy_gaps::{shell, udp};
+
+const SOON: Duration = Duration::from_secs(20);
+const CLOSE_WAIT: &str = "net.netfilter.nf_conntrack_tcp_timeout_close_wait";
+
+fn close_wait(host: &Host) -> Result<u32> {
+    Ok(shell(host, &format!("sysctl -n {CLOSE_WAIT}"))?
+        .trim()
+        .parse()?)
+}
+
+#[test]
+fn a_half_closed_connection_is_tracked_for_an_hour_until_a_reset() -> Result<()> {
+    scenario(|fabric| {
+        for (before, during) in [(90, 3600), (3600, 3600), (7200, 7200)] {
+            let mut host = fabric.host(&format!("host{before}"))?;
+            shell(&host, &format!("sysctl -w {CLOSE_WAIT}={before}"))?;
+            host.launch(&[])?;
+            host.wait_ready()?;
+            ensure!(close_wait(&host)? == during, "from {before}");
+            // The former value must outlive the router that has replaced it.
+            host.kill()?;
+            host.launch(&[])?;
+            host.wait_ready()?;
+            host.expect(&["reset", "--yes"])?;
+            ensure!(close_wait(&host)? == before, "back to {before}");
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn masquerade_takes_the_ephemeral_ports_of_the_host() -> Result<()> {
+    scenario(|fabric| {
+        let (mut host, lan) = (fabric.host("host1")?, fabric.host("lan")?);
+        host.launch(&[])?;
+        host.wait_ready()?;
+        host.expect(&["expose"])?;
+        let mut client = fabric.container("client")?;
+        host.attach(&mut client)?;
+        wait_reaches(client.netns(), lan.address(), SOON)?;
+        let server = lan.netns().run(|| bind_udp([0, 0, 0, 0], 9))?;
+        server.set_read_timeout(Some(SOON))?;
+        let seen_from = |port: u16| -> Result<u16> {
+            udp(&client, port)?.send_to(b"?", (lan.address(), 9))?;
+            Ok(server.recv_from(&mut [0; 1])?.1.port())
+        };
+
+        for port in 2000..2040 {
+            ensure!((32_768..=60_999).contains(&seen_from(port)?));
+        }
+        ensure!(seen_from(700)? < 1024, "NFS needs a privileged port");
+
+        shell(
+            &host,
+            "sysctl -w net.ipv4.ip_local_port_range='20000 20999'",
+        )?;
+        deadline::until_true("the rules follow the sysctl", SOON, || {
+            Ok(shell(&host, "nft list ruleset")?.contains(":20000-20999"))
+        })?;
+        for port in 3000..3040 {
+            ensure!((20_000..=20_999).contains(&seen_from(port)?));
+        }
+        Ok(())
+    })
+}
