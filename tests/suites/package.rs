@@ -91,6 +91,7 @@ fn the_package_has_everything_and_its_parts_fit_together() -> Result<()> {
         "lib/systemd/network/05-weft.network",
         "lib/systemd/system/weft-docker.service",
         "lib/systemd/system/weft-guard.service",
+        "lib/systemd/system/weft-names.service",
         "lib/systemd/system/weft-resolved.service",
         "lib/systemd/system/weft.service",
         "usr/bin/weft",

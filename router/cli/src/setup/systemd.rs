@@ -37,7 +37,7 @@ const LINKS: [(&str, &str); 2] = [
 ];
 /// The files to install: the directory of the program that reads it, the path below that, and the
 /// content. A file is skipped if that directory does not exist.
-const FILES: [(&str, &str, &str); 10] = [
+const FILES: [(&str, &str, &str); 11] = [
     ("/etc", "tmpfiles.d/weft.conf", packaged!("weft.tmpfiles")),
     (
         "/etc/systemd",
@@ -53,6 +53,11 @@ const FILES: [(&str, &str, &str); 10] = [
         "/etc/systemd",
         "system/weft-guard.service",
         packaged!("weft-guard.service"),
+    ),
+    (
+        "/etc/systemd",
+        "system/weft-names.service",
+        packaged!("weft-names.service"),
     ),
     (
         "/etc/systemd",
