@@ -106,7 +106,7 @@ test-without-root: setup-demo test demos
 
 NIGHTLY := test-timed e2e-internet e2e-chaos e2e-networks e2e-networks-kernel e2e-underlays \
   e2e-policies e2e-soak sim-worlds sim-membership fuzz fuzz-tenant bench-instructions bench-scale \
-  check-features e2e-kernel e2e-package e2e-upgrade e2e-podman e2e-names e2e-docker-13 \
+  check-features e2e-kernel e2e-package e2e-units e2e-upgrade e2e-podman e2e-names e2e-docker-13 \
   e2e-used-hosts e2e-admission e2e-kubernetes-all e2e-rollout e2e-conformance test-without-root
 ## tier 3, hours: wall-clock limits, instruction counts, fuzzing, upgrades, other kernels, all
 ## Kubernetes modes
@@ -286,7 +286,7 @@ baseline: setup
 # WEFT_BASELINE=v0.1.0: another commit than that of tests/upgrade/baseline.
 ### three hosts are upgraded from the baseline and rolled back, under traffic; docs/protocol.md
 e2e-upgrade: setup-test
-	$(CARGO) build $(TESTED) --bin weft --bin weft-net --test upgrade
+	$(CARGO) build $(TESTED) --bin weft --bin weft-net --bin weft-docker --test upgrade
 	baseline=$$(tests/upgrade/baseline.sh) && \
 	  WEFT_BASELINE_BIN=$$baseline/bin $(RUN_TESTS) --test=upgrade -- --test-threads=1 $(ONLY)
 
@@ -322,6 +322,10 @@ e2e-package: tested
 	@tests/package/debian.sh $(BEFORE)
 	@tests/package/archive.sh
 	@tests/package/gateway.sh
+
+### the package under systemd: an upgrade from the baseline, a rollback, and the order of a boot
+e2e-units: tested setup-package setup-release
+	@tests/package/units.sh $(ONLY)
 
 # MODES="k3s helm": only these. Needs micromamba, which installs Kubernetes into
 # ~/.cache/weft-kubernetes (WEFT_KUBERNETES).

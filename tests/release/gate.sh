@@ -63,6 +63,7 @@ select_release
 {
   export RAYON_NUM_THREADS=1 RUST_TEST_THREADS=1
   stage package e2e-package
+  stage units e2e-units
   stage upgrade e2e-upgrade
   stage worlds sim-worlds SEEDS=8
   stage membership sim-membership SEEDS=8 JOINS=1000 FLEET=600
