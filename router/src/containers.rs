@@ -310,6 +310,7 @@ impl Containers {
         }
 
         let link = request.link(&self.host, self.is_useful_gateway(), self.mtu(), &settings);
+        self.mtu.forget(&key);
         let mut gateways = link.default_routes.iter().filter_map(|(_, via)| *via);
         let has_gateway = gateways.any(|gateway| self.host.has(gateway));
         self.connecting
@@ -423,12 +424,12 @@ impl Containers {
             }),
             ports: self
                 .iter()
-                .filter_map(|a| Some((a.key.port()?, a.bridge_port(self.mtu()))))
+                .filter_map(|a| Some((a.key.port()?, self.port_of(a))))
                 .collect(),
             ..Desired::new(
                 kernel.bridge.clone(),
                 self.settings.bridge_mac(),
-                self.mtu(),
+                self.bridge_mtu(),
             )
         }
     }
@@ -463,7 +464,7 @@ impl Containers {
         let local_ports = LocalPorts {
             name_server: name_server.map(Ipv4Net::addr),
             limits: settings.kernel.limits,
-            mtu: self.mtu(),
+            mtu: self.bridge_mtu(),
         };
         let (masquerade, masquerade6) = self.masquerades(!subnets.routes.is_empty());
 
@@ -640,6 +641,7 @@ impl Containers {
         let Some(attachment) = self.attachments.remove(key) else {
             return;
         };
+        self.mtu.forget(key);
         for net in &attachment.addresses {
             addresses.release(&key.allocation_id(), Some(net.addr()), now);
             self.host.listed.remove(&net.addr());

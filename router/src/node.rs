@@ -332,7 +332,8 @@ impl Node {
                 self.begin_attach(call, request, now)
             }
             Request::CniAdd(add) => {
-                let request = AttachRequest::pod(add, self.mtu().into(), &self.local.settings)?;
+                let request =
+                    AttachRequest::pod(add, self.local.containers.mtu(), &self.local.settings)?;
                 self.begin_attach(call, request, now)
             }
             request => {

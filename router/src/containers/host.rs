@@ -51,7 +51,7 @@ pub struct HostState {
     pub docker_networks: BTreeMap<String, DockerNetwork>,
     /// The containers that get their addresses again, in the order in which they stopped.
     pub stopped: Vec<StoppedContainer>,
-    /// The cluster's MTU in bytes; `None` until the router is a member of a cluster.
+    /// The cluster's MTU in bytes; `None` until the router has been a member without `--mtu`.
     pub mtu: Option<u32>,
     /// The kernel boot id at the time the leases were granted, used to detect a reboot.
     pub(crate) boot: Option<String>,

@@ -12,17 +12,22 @@
 //! So the founders agree on the smallest of their values, and later hosts inherit it. Where it
 //! exceeds a path's MTU, sleeve fragments. Only an administrator can reconcile two pinned values,
 //! so they are a problem.
+//!
+//! A running container keeps the MTU that it was attached with. So after `--mtu` is lowered, the
+//! bridge keeps the larger value until the last such container has gone.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use weft_api::{Code, Problem};
+use weft_fastpath::ContainerPort;
 use weft_gossip::schema::{Schema, Unreadable};
 use weft_gossip::{PeerName, RecordEntry, Stage};
 use weft_schema::{Kind, record as wire};
 
 use super::Containers;
+use super::attachments::{Attachment, LinkKey};
 use crate::config::{Mtu, Settings};
 use crate::peers::network::Network;
 
@@ -75,6 +80,8 @@ pub(super) struct ClusterMtu {
     peers: BTreeMap<PeerName, ContainerMtu>,
     /// Whether `follow_mtu` has run. Its first call reads all records, not only the changed ones.
     is_published: bool,
+    /// The containers that were attached with a larger MTU than `own`, and that MTU.
+    larger: BTreeMap<LinkKey, u32>,
 }
 
 impl ClusterMtu {
@@ -92,7 +99,13 @@ impl ClusterMtu {
             own,
             peers: BTreeMap::new(),
             is_published: false,
+            larger: BTreeMap::new(),
         }
+    }
+
+    /// Notes that a container has gone, or has been given the present MTU.
+    pub(super) fn forget(&mut self, key: &LinkKey) {
+        self.larger.remove(key);
     }
 
     /// Reads a peer's record. Returns whether its entry has changed.
@@ -144,9 +157,27 @@ impl ClusterMtu {
 }
 
 impl Containers {
-    /// Returns the MTU of the containers, the bridge and its uplinks, in bytes.
+    /// Returns the MTU of a new container, in bytes.
     pub(crate) fn mtu(&self) -> u32 {
         self.mtu.own.bytes
+    }
+
+    /// Returns the MTU of the bridge and its uplinks, in bytes. No container has a larger one.
+    pub(crate) fn bridge_mtu(&self) -> u32 {
+        self.mtu.larger.values().copied().fold(self.mtu(), u32::max)
+    }
+
+    /// Returns the desired state of a container's bridge port.
+    pub(super) fn port_of(&self, attachment: &Attachment) -> ContainerPort {
+        let kept = self.mtu.larger.get(&attachment.key).copied();
+        attachment.bridge_port(kept.unwrap_or(self.mtu()))
+    }
+
+    /// Notes the MTU that a container of an earlier run has.
+    pub(crate) fn adopt_mtu(&mut self, key: LinkKey, bytes: u32) {
+        if bytes > self.mtu() && self.attachments.contains_key(&key) {
+            self.mtu.larger.insert(key, bytes);
+        }
     }
 
     /// Follows the records of the `changed` peers, and publishes this router's MTU.
@@ -171,13 +202,19 @@ impl Containers {
         for peer in changed {
             is_due |= mtu.read(*peer, network);
         }
-        if !is_due {
-            return;
+        if is_due {
+            self.choose_mtu(is_pinned, network, now);
         }
+        let of_bridge = u16::try_from(self.bridge_mtu()).unwrap_or(u16::MAX);
+        network.forwarding.datapaths.set_mtu(of_bridge);
+    }
 
+    /// Chooses this router's MTU again, and publishes and saves it.
+    fn choose_mtu(&mut self, is_pinned: bool, network: &mut Network, now: Instant) {
+        let mtu = &mut self.mtu;
         let before = mtu.own;
         mtu.own.is_pinned = is_pinned;
-        mtu.follow(self.settings.smallest_mtu(), has_founded);
+        mtu.follow(self.settings.smallest_mtu(), network.mesh.has_founded());
         let bytes = mtu.own.bytes;
         if bytes != before.bytes {
             tracing::info!(
@@ -192,13 +229,11 @@ impl Containers {
             // A host that joins through this one must have the MTU before it gets addresses.
             network.mesh.expedite_record(now);
         }
-        network
-            .forwarding
-            .datapaths
-            .set_mtu(u16::try_from(bytes).unwrap_or(u16::MAX));
 
-        // A router can get containers before it is a member.
-        if mtu.own.is_agreed || !self.attachments.is_empty() {
+        // A router can get containers before it is a member. A setting is not saved, or it would
+        // outlast its removal.
+        let is_in_use = mtu.own.is_agreed || !self.attachments.is_empty();
+        if is_in_use && !self.settings.kernel.is_mtu_configured {
             self.edit_host(|host| host.mtu = Some(bytes));
         }
     }
@@ -270,6 +305,7 @@ mod tests {
             own,
             peers,
             is_published: true,
+            larger: BTreeMap::new(),
         };
         mtu.follow(1280, false);
         mtu.own

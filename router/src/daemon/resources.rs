@@ -186,7 +186,7 @@ async fn listen_on(listen: SocketAddr) -> std::io::Result<Transport> {
 
 /// Returns `--mtu`, else `in_use`, the MTU of running containers, else the underlay MTU minus the
 /// VXLAN overhead.
-async fn container_mtu(
+pub(super) async fn container_mtu(
     fastpath: &Fastpath,
     config: &Config,
     in_use: Option<u32>,

@@ -6,7 +6,7 @@ use weft_api::DNS_ADDRESS;
 use weft_fastpath::{Fastpath, PROBE_ADDRESS};
 use weft_gossip::{EntryBatch, Identity};
 
-use super::resources::HostResources;
+use super::resources::{HostResources, container_mtu};
 use super::settings::{identity, log_start, next_state, node_config};
 use crate::config::{Config, KernelConfig};
 use crate::containers::KernelFindings;
@@ -19,7 +19,7 @@ use crate::store::io::{Loaded, Store};
 /// Restores the control plane. Also returns the router's identity.
 pub(super) async fn restore(
     config: &Config,
-    kernel: KernelConfig,
+    mut kernel: KernelConfig,
     resources: &mut HostResources,
     store: &Store,
     loaded: &Loaded,
@@ -34,6 +34,15 @@ pub(super) async fn restore(
     let only_joins = config.managed && config.range.is_some();
     if loaded.bytes.is_none() && (only_joins || store.was_used() || resources.has_leftovers) {
         state.cluster_entries = EntryBatch::lost();
+    }
+
+    // Containers without a saved MTU got theirs from a setting. If that has been removed, the
+    // bridge's MTU must not stand in for it.
+    if state.host.mtu.is_none()
+        && !state.attachments.is_empty()
+        && let Ok(mtu) = container_mtu(&resources.fastpath, config, None).await
+    {
+        kernel.mtu = mtu;
     }
 
     let mut node_config = node_config(config, identity.clone(), &state, kernel);
@@ -67,6 +76,7 @@ pub(super) async fn restore(
     node.set_clock(clock::unix_time(), clock::now());
     node.restore_pods(&store.pods());
     node.adopt_kernel(&found, clock::now());
+    adopt_mtus(&mut node, &found, &resources.fastpath).await?;
     let underlay = resources.fastpath.prerequisites.underlay().await?;
     node.handle_underlay(&underlay, clock::now());
     let prerequisites = &resources.fastpath.prerequisites;
@@ -83,6 +93,24 @@ pub(super) async fn restore(
     node.handle_other_interfaces(&resources.fastpath.discovery.scan(true).await?);
     node.handle_nics(resources.fastpath.vips.nics().await?);
     Ok((node, identity))
+}
+
+/// Tells the node which running containers have a larger MTU than it would give them.
+async fn adopt_mtus(
+    node: &mut Node,
+    found: &KernelFindings,
+    fastpath: &Fastpath,
+) -> anyhow::Result<()> {
+    if found.links.iter().all(|link| link.mtu <= node.mtu().into()) {
+        return Ok(());
+    }
+    let inner = fastpath.inspector().inner_mtus().await?;
+    for link in &found.links {
+        // A container that raises its own MTU must not raise that of the bridge.
+        let mtu = inner.get(&link.port).map_or(0, |mtu| link.mtu.min(*mtu));
+        node.adopt_mtu(&link.port, mtu);
+    }
+    Ok(())
 }
 
 /// Reads the container links and the bridge addresses that an earlier run has left in the kernel.

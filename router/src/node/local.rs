@@ -556,6 +556,7 @@ impl LocalHost {
         DesiredHost {
             host: self.settings.host.clone(),
             links,
+            container_mtu: containers.mtu(),
             names,
             rules,
             enforcement,

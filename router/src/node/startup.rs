@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use weft_fastpath::UnderlayAddress;
 use weft_fastpath::vip::Nics;
+use weft_fastpath::{PortId, UnderlayAddress};
 
 use weft_sleeve::dataplane::Command;
 
@@ -67,6 +67,11 @@ impl Node {
         self.local
             .containers
             .adopt_kernel(found, &mut self.peers.addresses, now);
+    }
+
+    /// Notes the MTU that a running container has. Call it after [`Self::adopt_kernel`].
+    pub(crate) fn adopt_mtu(&mut self, port: &PortId, bytes: u32) {
+        self.local.containers.adopt_mtu(port.into(), bytes);
     }
 
     /// Restores the pods of other nodes from the records of [`super::Output::SavePods`]. Call it

@@ -15,10 +15,10 @@ use crate::store::State;
 use crate::vip::PlanContext;
 
 impl Node {
-    /// Returns the MTU of the containers in bytes. It may change while the host has none.
+    /// Returns the MTU of the bridge in bytes. It may change while the router runs.
     #[must_use]
     pub fn mtu(&self) -> u16 {
-        u16::try_from(self.local.containers.mtu()).unwrap_or(u16::MAX)
+        u16::try_from(self.local.containers.bridge_mtu()).unwrap_or(u16::MAX)
     }
 
     /// Returns the state to write when [`super::Output::Persist`] asks for it.

@@ -37,6 +37,8 @@ pub struct DesiredHost {
     pub host: Host,
     /// Bridge, sleeve port, container ports and addresses.
     pub links: Desired,
+    /// The MTU of a new container. `links` has a larger one while an older container needs it.
+    pub container_mtu: u32,
     /// The name of each port's container, for messages.
     pub names: BTreeMap<PortId, String>,
     /// The host firewall rules for containers: forwarding, NAT and anti-spoofing.
@@ -53,9 +55,10 @@ impl DesiredHost {
     pub(super) fn mtu_problems(&self, actual: &BTreeMap<PortId, u32>) -> Vec<Problem> {
         let mut stale = BTreeMap::<_, Vec<&str>>::new();
         for (id, port) in &self.links.ports {
-            if let Some(found) = actual.get(id).filter(|found| **found != port.mtu) {
+            let wanted = port.mtu.min(self.container_mtu);
+            if let Some(found) = actual.get(id).filter(|found| **found != wanted) {
                 stale
-                    .entry((&id.ifname, found, port.mtu))
+                    .entry((&id.ifname, found, wanted))
                     .or_default()
                     .push(self.names.get(id).unwrap_or(&id.id));
             }

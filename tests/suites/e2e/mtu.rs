@@ -49,7 +49,56 @@ fn containers_with_another_mtu_are_named_whichever_side_has_changed() -> Result<
         wait_ended(&host, Code::ContainerMtu)?;
         doctor_names(&host, None)?;
         db.netns().ip("link set eth0 mtu 9000")?;
-        doctor_names(&host, Some("db"))
+        doctor_names(&host, Some("db"))?;
+
+        // The host has never run without the setting.
+        host.terminate()?;
+        host.launch(&["--mtu", "1300"])?;
+        host.wait_ready()?;
+        host.attach_with(&mut db, &["--name", "db"])?;
+        host.attach_with(&mut web, &["--name", "web"])?;
+        host.terminate()?;
+        host.launch(&[])?;
+        host.wait_ready()?;
+        host.attach_with(&mut db, &["--name", "db"])?;
+        ensure!(has_mtu(db.netns(), "eth0", "1450")?);
+        Ok(())
+    })
+}
+
+fn has_mtu(netns: &Netns, link: &str, mtu: &str) -> Result<bool> {
+    let shown = netns.ip(&format!("link show {link}"))?;
+    Ok(shown.contains(&format!("mtu {mtu} ")))
+}
+
+#[test]
+fn a_lower_mtu_spares_running_containers_and_ends_with_its_setting() -> Result<()> {
+    scenario(|fabric| {
+        let mut hosts = fabric.hosts(2)?;
+        host::mesh(&mut hosts, &[])?;
+        let mut old = host::attach_each(fabric, &hosts)?;
+        let mut new = fabric.container("new")?;
+        let first = hosts[0].address().to_string();
+        for (setting, mtu) in [(&["--mtu=1300"][..], "1300"), (&[], "1450")] {
+            for host in &mut hosts {
+                host.terminate()?;
+                host.launch(&[setting, &[first.as_str()]].concat())?;
+                host.wait_ready()?;
+            }
+            let passes = || Ok(ping(old[0].netns(), old[1].address(), 1, 4_000)?.received == 1);
+            deadline::until_true("a large ping is answered", Duration::from_secs(30), passes)?;
+            hosts[0].attach(&mut new)?;
+            ensure!(has_mtu(new.netns(), "eth0", mtu)?);
+        }
+
+        // The bridge follows the setting once no container needs more.
+        hosts[1].terminate()?;
+        hosts[1].launch(&["--mtu=1300", &first])?;
+        hosts[1].wait_ready()?;
+        hosts[1].attach(&mut old[1])?;
+        let is_lowered = || has_mtu(hosts[1].netns(), "weft", "1300");
+        deadline::until_true("the bridge follows", Duration::from_secs(30), is_lowered)?;
+        Ok(())
     })
 }
 

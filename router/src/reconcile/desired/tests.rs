@@ -19,6 +19,7 @@ fn alone() -> DesiredKernel {
         local: DesiredHost {
             host: Host::default(),
             links: Desired::new(BridgeName::default(), mac, 1450),
+            container_mtu: 1450,
             names: BTreeMap::new(),
             rules: HostRules::default(),
             enforcement: Arc::default(),
