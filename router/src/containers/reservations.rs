@@ -19,9 +19,12 @@ use super::entries::Reservation;
 use crate::api::Failure;
 use crate::peers::addresses::Addresses;
 
-/// How long a pod waits for its reserved address before it gets a new one, since the node that
-/// holds the address may never return. A pod with a strict reservation waits indefinitely.
+/// How long a pod waits for its reserved address before it gets a new one, since its predecessor
+/// may not end. A pod with a strict reservation waits indefinitely.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(30);
+/// The same while the router that has the address is unreachable. Its node may be dead, and then
+/// the wait prolongs a failover, so this only covers the restart of a router.
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay before a rejected claim is retried. Each claim is gossiped to all routers.
 const CLAIM_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// A reservation expires after this long without a pod.
@@ -32,6 +35,8 @@ const LIMIT: usize = 10_000;
 /// The state of a pod that is waiting for its address.
 struct Wait {
     since: Instant,
+    /// Since when the router that has the address has been found unreachable.
+    unreachable_since: Option<Instant>,
     /// When the peer that owns the address last rejected the claim, and why.
     refused: Option<(Instant, IpamError)>,
 }
@@ -144,6 +149,7 @@ impl Reservations {
 
         let wait = self.waits.entry(fixed.name.clone()).or_insert(Wait {
             since: now,
+            unreachable_since: None,
             refused: None,
         });
         let error = match &wait.refused {
@@ -157,7 +163,12 @@ impl Reservations {
             }
         };
 
-        if fixed.strict || now < wait.since + CLAIM_TIMEOUT {
+        let is_unreachable = addresses.allocator()?.is_out_of_reach(address);
+        wait.unreachable_since = is_unreachable.then(|| wait.unreachable_since.unwrap_or(now));
+        let is_hopeless = wait
+            .unreachable_since
+            .is_some_and(|since| since + UNREACHABLE_TIMEOUT <= now);
+        if fixed.strict || (now < wait.since + CLAIM_TIMEOUT && !is_hopeless) {
             return Err(Failure::NotYet(format!(
                 "the static IP {address} of pod {pod} is not free: {error}"
             )));

@@ -15,4 +15,5 @@ mod ports;
 mod reboot;
 mod runtime;
 mod service;
+mod static_ips;
 mod storm;

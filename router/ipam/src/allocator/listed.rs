@@ -14,6 +14,8 @@ use weft_gossip::PeerName;
 use super::{Allocator, LEASE_LIMIT};
 use crate::IpamError;
 use crate::arbiter::{Arbiter, Presence};
+use crate::members::Member;
+use crate::ownership::Ownership;
 use crate::published::Goal;
 use crate::queries::QUERY_LIMIT;
 
@@ -63,6 +65,17 @@ impl Allocator {
             self.changes.may_save = true;
             self.due = now;
         }
+    }
+
+    /// Whether an unreachable router keeps or owns an address, so that a claim cannot succeed.
+    pub fn is_out_of_reach(&self, address: Ipv4Addr) -> bool {
+        let ring = self.ownership.as_ref().map(Ownership::ring);
+        let owner = ring.and_then(|ring| ring.owner_of(address.into()));
+        let keeper = self.pool.keeper(address.into());
+        let mut routers = owner.into_iter().chain(keeper);
+        routers.any(|router| {
+            router != self.me && !self.members.get(router).is_some_and(Member::is_reachable)
+        })
     }
 
     /// Chooses a free address of a subnet, or requests some from the other owners.
