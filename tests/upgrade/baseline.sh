@@ -1,7 +1,7 @@
 #!/bin/bash
 # baseline.sh: builds the commit that the file `baseline` names, and prints a directory with its
-# `bin` and its `source`. Fails if a golden file was changed or deleted since that commit. Each
-# commit is built only once.
+# `bin` and its `source`. Fails if that commit is no earlier version, or if a golden file was
+# changed or deleted since. Each commit is built only once.
 #   WEFT_BASELINE=v0.1.0   another commit
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -39,6 +39,13 @@ name=${WEFT_BASELINE:-$(grep -v '^#' tests/upgrade/baseline)}
 commit=$(git rev-parse --verify --quiet "$name^{commit}") ||
   fail "The baseline $name is not a commit of this clone." \
     "If the clone is shallow, run: git fetch --unshallow"
+
+# Moving the baseline towards this commit would hide what breaks an upgrade from the release.
+version() { sed -n 's/^version = "\(.*\)"$/\1/p' | head -n 1; }
+[ -n "${WEFT_BASELINE:-}" ] ||
+  [ "$(git show "$commit:Cargo.toml" | version)" != "$(version <Cargo.toml)" ] ||
+  fail "The baseline $name has this tree's own version, $(version <Cargo.toml)." \
+    "It must be the last release. If it is, set the next version in Cargo.toml."
 
 changed=$(git diff --name-status --no-renames --diff-filter=a "$commit" -- tests/golden)
 [ -z "$changed" ] ||

@@ -125,7 +125,7 @@ pub(crate) fn inventory(cluster: &Cluster<'_>) -> Result<Vec<Value>> {
             "addresses": status["ipam"]["used"],
             "containers": containers,
             "published": select(&status["published"], &["address", "port", "to"])?,
-            "entries": select(&entries["entries"], &["entry", "author"])?,
+            "entries": select(&entries["entries"], &["name", "value", "author"])?,
         }))
     };
     cluster.hosts.iter().map(of_host).collect()
@@ -133,7 +133,7 @@ pub(crate) fn inventory(cluster: &Cluster<'_>) -> Result<Vec<Value>> {
 
 /// Returns these keys of each object in a list, in no particular order. A later build may add other
 /// keys.
-fn select(list: &Value, keys: &[&str]) -> Result<BTreeSet<String>> {
+pub(crate) fn select(list: &Value, keys: &[&str]) -> Result<BTreeSet<String>> {
     let objects = list
         .as_array()
         .with_context(|| format!("not a list: {list}"))?;
@@ -173,7 +173,7 @@ pub(crate) fn wait_tables(cluster: &Cluster<'_>, before: &[BTreeSet<String>]) ->
     })
 }
 
-fn wait_unchanged<T: PartialEq + Debug>(
+pub(crate) fn wait_unchanged<T: PartialEq + Debug>(
     what: &str,
     before: &[T],
     look: impl Fn() -> Result<Vec<T>>,

@@ -21,14 +21,14 @@ pub(crate) const VIP: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 50);
 pub(crate) const LASTING_PORT: u16 = 7008;
 const EAST_LAN: &str = "10.99.0.0/24";
 
-/// Only clients and the LAN of east may reach `web`.
+/// Only clients and `outside` may reach `web`.
 const POLICY: &str = "apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {name: web}
 spec:
   podSelector: {matchLabels: {app: web}}
   ingress:
-    - from: [{podSelector: {matchLabels: {app: client}}}, {ipBlock: {cidr: 10.99.0.0/24}}]
+    - from: [{podSelector: {matchLabels: {app: client}}}, {ipBlock: {cidr: 10.99.0.4/32}}]
 ";
 
 /// What belongs to one host.
@@ -47,6 +47,8 @@ pub(crate) struct Cluster<'a> {
     pub(crate) members: Vec<Member>,
     /// A machine without Weft in the LAN of east.
     pub(crate) outside: Host,
+    /// Its neighbour, which the policy does not admit.
+    pub(crate) banned: Host,
     pub(crate) datapath_in_east: &'static str,
     /// The arguments of each host's router.
     arguments: [Vec<String>; 3],
@@ -67,6 +69,7 @@ impl<'a> Cluster<'a> {
             fabric.host_on("west1", &[1])?,
         ];
         let outside = fabric.host_on("outside", &[0])?;
+        let banned = fabric.host_on("banned", &[0])?;
         let wan = Wan::new(fabric, &hosts)?;
         let arguments = arguments(&hosts, founding, datapath_in_east);
         for (host, arguments) in hosts.iter_mut().zip(&arguments) {
@@ -84,6 +87,7 @@ impl<'a> Cluster<'a> {
             hosts,
             members,
             outside,
+            banned,
             datapath_in_east,
             arguments,
             _wan: wan,
@@ -100,6 +104,9 @@ impl<'a> Cluster<'a> {
         // Only the policy keeps the strangers out.
         for (from, to) in self.pairs() {
             wait_reaches(from.stranger.netns(), to.web.address(), SOON)?;
+        }
+        for (host, to) in self.hosts_and_remote_members() {
+            wait_reaches(host.netns(), to.web.address(), SOON)?;
         }
         self.apply(WEST1, &self.members[WEST1].builds.running.weft, POLICY)?;
         for port in [ECHO_PORT, LASTING_PORT] {
@@ -160,6 +167,14 @@ impl<'a> Cluster<'a> {
         self.members
             .iter()
             .flat_map(|from| self.members.iter().map(move |to| (from, to)))
+    }
+
+    /// Every host with each member of another host. A host always reaches its own containers.
+    pub(crate) fn hosts_and_remote_members(&self) -> impl Iterator<Item = (&Host, &Member)> {
+        self.hosts.iter().enumerate().flat_map(|(own, host)| {
+            let others = self.members.iter().enumerate();
+            others.filter_map(move |(index, member)| (index != own).then_some((host, member)))
+        })
     }
 
     /// Says which build each host runs.

@@ -1,7 +1,7 @@
 //! Upgrades a cluster from the baseline to this build and rolls it back, under traffic.
 //!
 //! ```text
-//!   outside ── VIP
+//!   outside ── VIP ── banned
 //!               │
 //!   east2 ═══ east1 ── NAT ── west1       east1 and west1 are gateways, and east1 relays for east2
 //! ```
@@ -11,6 +11,9 @@
 //! After each step, everything must still work (`checks.rs`), and every host must take changes
 //! (`changes.rs`).
 //!
+//! `stored.rs` has everything else that a user can store, and `commands.rs` the baseline's
+//! documented commands. `tests/package/units.sh` upgrades its package and its units.
+//!
 //! `WEFT_BASELINE_BIN` is the directory of the baseline's binaries. `make e2e-upgrade` builds them
 //! and sets it.
 
@@ -18,6 +21,8 @@ mod builds;
 mod changes;
 mod checks;
 mod cluster;
+mod commands;
+mod stored;
 mod traffic;
 
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! The traffic that runs through all steps: connections that must last or succeed, and datagrams
-//! that must never pass.
+//! The traffic that runs through all steps: connections that must last or succeed, and
+//! connections and datagrams that must never pass.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
@@ -27,6 +27,8 @@ pub(crate) struct Traffic {
     /// Each returns the number of connections that it has made.
     new: Vec<(String, Background<usize>)>,
     denied: Vec<(String, Stream)>,
+    /// Each returns the number of its attempts, and fails if one has succeeded.
+    refused: Vec<(String, Background<usize>)>,
     on_fastpath: Option<Stream>,
     /// Both ends of connections from outside through the VIP.
     through_vip: Vec<[TcpStream; 2]>,
@@ -59,6 +61,18 @@ impl Traffic {
         traffic.new.push((
             "to the VIP".to_owned(),
             keep_connecting(cluster.outside.netns(), VIP),
+        ));
+        // The backends' hosts exempt what the owner of the VIP forwards. They must exempt neither
+        // that host's own programs, nor a client that it has failed to judge.
+        for (host, to) in cluster.hosts_and_remote_members() {
+            traffic.refused.push((
+                format!("from a program of {} to {}", host.name(), to.web.name()),
+                keep_failing(host.netns(), to.web.address()),
+            ));
+        }
+        traffic.refused.push((
+            "from banned to the VIP".to_owned(),
+            keep_failing(cluster.banned.netns(), VIP),
         ));
         if cluster.datapath_in_east == "fastpath" {
             let client = &cluster.members[EAST1].client;
@@ -97,6 +111,10 @@ impl Traffic {
                 .with_context(|| format!("a new connection {ends}"))?;
             ensure!(count > 0, "no connection was made {ends}");
         }
+        for (ends, connector) in self.refused {
+            let count = connector.finish().with_context(|| ends.clone())?;
+            ensure!(count > 0, "no connection was tried {ends}");
+        }
         for (ends, stream) in self.denied {
             let log = stream.finish()?;
             let passed = log.sent() - log.lost();
@@ -130,6 +148,23 @@ fn keep_connecting(from: &Netns, to: Ipv4Addr) -> Background<usize> {
                 TcpStream::connect_timeout(&(to, ECHO_PORT).into(), TIMEOUT)?;
                 count += 1;
                 deadline::pause(TCP_INTERVAL);
+            }
+            Ok(count)
+        })
+    })
+}
+
+/// Tries to connect to an echo server again and again, and ends at the first success.
+fn keep_failing(from: &Netns, to: Ipv4Addr) -> Background<usize> {
+    Background::start(|stop| {
+        from.spawn(move || {
+            let mut count = 0;
+            while !stop.load(Ordering::Relaxed) {
+                let end = deadline::now() + TCP_INTERVAL;
+                let result = TcpStream::connect_timeout(&(to, ECHO_PORT).into(), TCP_INTERVAL);
+                ensure!(result.is_err(), "a forbidden connection was made");
+                count += 1;
+                deadline::pause(end.saturating_duration_since(deadline::now()));
             }
             Ok(count)
         })

@@ -23,7 +23,7 @@ pub(crate) struct Step {
 
 /// The commands below a heading of a page, up to the next heading of that level.
 pub(crate) fn section(page: &str, heading: &str) -> Result<Vec<Step>> {
-    let text = std::fs::read_to_string(format!("{ROOT}/{page}"))?;
+    let text = std::fs::read_to_string(std::path::Path::new(ROOT).join(page))?;
     let (_, below) = text
         .split_once(heading)
         .with_context(|| format!("{page} has no {heading}"))?;
