@@ -10,12 +10,14 @@ use std::os::fd::OwnedFd;
 use std::sync::{Mutex, PoisonError};
 
 use netlink_packet_core::{
-    NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkBuffer, NetlinkMessage, NetlinkPayload, Parseable,
+    NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkBuffer, NetlinkMessage,
+    NetlinkPayload, Parseable,
 };
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_ROUTE;
 
+use super::interrupted::{DUMPS, INTERRUPTED};
 use super::retrying::retry;
 use super::sys;
 use crate::error::Error;
@@ -175,28 +177,61 @@ impl Batches {
     }
 }
 
-/// Dumps a large table in the namespace of the calling thread, and calls `each` with every row. The
-/// call is synchronous.
-pub(crate) fn dump(
-    request: RouteNetlinkMessage,
-    mut each: impl FnMut(RouteNetlinkMessage),
-) -> io::Result<()> {
+/// Dumps a large table in the namespace of the calling thread, and returns what `row` makes of the
+/// rows. The call is synchronous.
+pub(crate) fn dump<T>(
+    request: &RouteNetlinkMessage,
+    row: impl Fn(RouteNetlinkMessage) -> Option<T>,
+) -> io::Result<Vec<T>> {
+    skim(request, |_| true, row)
+}
+
+/// Like [`dump`], but parses only the rows whose payload `is_wanted`.
+pub(super) fn skim<T>(
+    request: &RouteNetlinkMessage,
+    is_wanted: impl Fn(&[u8]) -> bool,
+    row: impl Fn(RouteNetlinkMessage) -> Option<T>,
+) -> io::Result<Vec<T>> {
     let socket = Socket::new(NETLINK_ROUTE)?;
+    for _ in 0..DUMPS {
+        let mut rows = Vec::new();
+        let mut each = |message| rows.extend(row(message));
+        if dump_once(&socket, request, &is_wanted, &mut each)? {
+            return Ok(rows);
+        }
+    }
+    Err(io::Error::from_raw_os_error(INTERRUPTED))
+}
+
+/// Calls `each` with the wanted rows of one dump. Returns whether it ran without interruption.
+fn dump_once(
+    socket: &Socket,
+    request: &RouteNetlinkMessage,
+    is_wanted: &dyn Fn(&[u8]) -> bool,
+    each: &mut dyn FnMut(RouteNetlinkMessage),
+) -> io::Result<bool> {
     let mut bytes = Vec::with_capacity(DUMP_PART);
-    append(&mut bytes, (request, NLM_F_DUMP), 1);
+    append(&mut bytes, (request.clone(), NLM_F_DUMP), 1);
     retry(|| socket.send(&bytes, 0))?;
+    let mut is_complete = true;
     loop {
         bytes.clear();
         // The kernel queues the next part during a read, so there is nothing to wait for.
         retry(|| socket.recv(&mut bytes, libc::MSG_DONTWAIT))?;
         let mut rest = &bytes[..];
         while !rest.is_empty() {
-            let reply = read(rest)?;
-            let aligned = (reply.header.length as usize).next_multiple_of(4);
-            rest = rest.get(aligned..).unwrap_or_default();
-            match reply.payload {
+            let raw = rest;
+            let message = NetlinkBuffer::new_checked(raw).map_err(unreadable)?;
+            let aligned = (message.length() as usize).next_multiple_of(4);
+            rest = raw.get(aligned..).unwrap_or_default();
+            is_complete &= message.flags() & NLM_F_DUMP_INTR == 0;
+            let is_row = i32::from(message.message_type()) >= libc::NLMSG_MIN_TYPE;
+            if is_row && !is_wanted(message.payload()) {
+                continue;
+            }
+            match read(raw)?.payload {
                 NetlinkPayload::InnerMessage(row) => each(row),
-                NetlinkPayload::Done(done) if done.code >= 0 => return Ok(()),
+                NetlinkPayload::Done(done) if done.code >= 0 => return Ok(is_complete),
                 NetlinkPayload::Done(done) => {
                     return Err(io::Error::from_raw_os_error(done.code.saturating_neg()));
                 }
@@ -220,6 +255,10 @@ pub(super) fn append(bytes: &mut Vec<u8>, (request, flags): Request, sequence_nu
 
 /// Parses the first message of a datagram.
 pub(super) fn read(reply: &[u8]) -> io::Result<NetlinkMessage<RouteNetlinkMessage>> {
-    let broken = |error| io::Error::other(format!("unreadable netlink reply: {error}"));
-    NetlinkMessage::parse(&NetlinkBuffer::new_checked(&reply).map_err(broken)?).map_err(broken)
+    let message = NetlinkBuffer::new_checked(&reply).map_err(unreadable)?;
+    NetlinkMessage::parse(&message).map_err(unreadable)
+}
+
+fn unreadable(error: impl std::fmt::Display) -> io::Error {
+    io::Error::other(format!("unreadable netlink reply: {error}"))
 }

@@ -1,8 +1,10 @@
 //! A netlink connection to the kernel of one namespace. Every request has a timeout.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +17,7 @@ use netlink_sys::protocols::NETLINK_ROUTE;
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
 use rtnetlink::{Handle, LinkMessageBuilder, LinkUnspec};
 
+use super::interrupted::{DUMPS, INTERRUPTED};
 use super::removal::Removal;
 use super::retrying::Retrying;
 use super::sys;
@@ -27,6 +30,9 @@ pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// delay between retries.
 const ATTEMPTS: usize = 100;
 const PAUSE: Duration = Duration::from_millis(5);
+/// How often the interfaces are dumped before interrupted dumps must do. While containers come and
+/// go, the kernel may interrupt every one.
+const LINK_DUMPS: usize = 3;
 
 /// A netlink connection to one network namespace. Cheap to clone; its background task ends when the
 /// last clone is dropped.
@@ -129,6 +135,45 @@ impl Kernel {
         Ok(found)
     }
 
+    /// Lists all interfaces. If every dump is interrupted, it looks up those that the last one
+    /// lacks and an earlier one had.
+    pub(crate) async fn links(&self) -> Result<Vec<LinkMessage>, Error> {
+        let mut earlier = BTreeSet::new();
+        let mut links = BTreeMap::new();
+        for _ in 0..LINK_DUMPS {
+            earlier.extend(links.into_keys());
+            let is_complete;
+            (links, is_complete) =
+                retry_while_busy("interfaces", "list", || self.dump_links()).await?;
+            if is_complete {
+                return Ok(links.into_values().collect());
+            }
+        }
+
+        earlier.retain(|index| !links.contains_key(index));
+        let mut links: Vec<LinkMessage> = links.into_values().collect();
+        for index in earlier {
+            links.extend(self.link_at(index).await?);
+        }
+        Ok(links)
+    }
+
+    /// Returns the interfaces of one dump by their index, and whether it ran without interruption.
+    async fn dump_links(&self) -> Result<(BTreeMap<u32, LinkMessage>, bool), rtnetlink::Error> {
+        let mut links = BTreeMap::new();
+        let mut rows = pin!(self.handle.link().get().execute());
+        while let Some(row) = rows.next().await {
+            if let Err(rtnetlink::Error::NetlinkError(error)) = &row
+                && error.raw_code() == -INTERRUPTED
+            {
+                return Ok((links, false));
+            }
+            let link = row?;
+            links.insert(link.header.index, link);
+        }
+        Ok((links, true))
+    }
+
     /// Looks up an interface by its index; None if there is none.
     pub(crate) async fn link_at(&self, index: u32) -> Result<Option<LinkMessage>, Error> {
         let request = || self.handle.link().get().match_index(index).execute();
@@ -178,17 +223,20 @@ pub(crate) async fn all<T, S: Stream<Item = Result<T, rtnetlink::Error>>>(
     retry_while_busy(object, operation, || dump().try_collect()).await
 }
 
-/// Retries a request while the kernel returns `EBUSY`.
+/// Retries a request while the kernel returns `EBUSY`, and repeats a dump that it has interrupted.
 pub(crate) async fn retry_while_busy<T, F: Future<Output = Result<T, rtnetlink::Error>>>(
     object: &str,
     operation: &'static str,
     request: impl Fn() -> F,
 ) -> Result<T, Error> {
+    let mut dumps = 1;
     for _ in 0..ATTEMPTS {
         match ask(object, operation, request()).await {
-            Err(error) if error.is(&[libc::EBUSY]) => tokio::time::sleep(PAUSE).await,
+            Err(error) if error.is(&[libc::EBUSY]) => {}
+            Err(error) if error.is(&[INTERRUPTED]) && dumps < DUMPS => dumps += 1,
             answer => return answer,
         }
+        tokio::time::sleep(PAUSE).await;
     }
     ask(object, operation, request()).await
 }

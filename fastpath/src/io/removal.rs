@@ -24,7 +24,7 @@ use rtnetlink::LinkUnspec;
 use tokio::sync::oneshot;
 
 use super::batch;
-use super::netlink::{Kernel, REPLY_TIMEOUT, all, ask};
+use super::netlink::{Kernel, REPLY_TIMEOUT, ask};
 use crate::error::Error;
 
 /// The minimum number of interfaces to delete as a link group. Fewer interfaces are deleted
@@ -126,8 +126,7 @@ async fn remove_group(kernel: &Kernel, links: &BTreeMap<String, u32>) -> bool {
 
     // Deleting a group deletes all its members, whoever has put them there.
     let ours: BTreeSet<u32> = links.values().copied().collect();
-    let request = || kernel.handle.link().get().execute();
-    let Ok(existing) = all("interfaces", "list", request).await else {
+    let Ok(existing) = kernel.links().await else {
         return false;
     };
     let has_foreign_member = existing.iter().any(|link| {

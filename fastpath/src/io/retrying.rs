@@ -5,23 +5,37 @@
 //! call and accept the next, so this wrapper retries transient errors. If they persist, the request
 //! is dropped like a lost datagram, and the caller retries after its timeout.
 
+use std::cell::RefCell;
 use std::io;
 use std::task::{Context, Poll, ready};
 
 use bytes::BufMut;
 use netlink_sys::{AsyncSocket, Socket, SocketAddr, TokioSocket};
 
+use super::interrupted::Interruptions;
 use crate::error::TEMPORARY;
 
 /// The maximum number of attempts for one system call.
 const ATTEMPTS: usize = 8;
 
-/// An async netlink socket that retries transient errors.
-pub(super) struct Retrying(TokioSocket);
+/// The size of the receive buffer in bytes: twice the largest part of an ordinary dump.
+const DATAGRAM: usize = 64 << 10;
+
+/// An async netlink socket that retries transient errors, and reports interrupted dumps.
+pub(super) struct Retrying {
+    socket: TokioSocket,
+    /// The last datagram. The caller's buffer cannot be read back.
+    datagram: RefCell<Vec<u8>>,
+    interruptions: RefCell<Interruptions>,
+}
 
 impl From<TokioSocket> for Retrying {
     fn from(socket: TokioSocket) -> Self {
-        Self(socket)
+        Self {
+            socket,
+            datagram: RefCell::new(Vec::with_capacity(DATAGRAM)),
+            interruptions: RefCell::default(),
+        }
     }
 }
 
@@ -57,20 +71,20 @@ pub(super) fn retry<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T>
 
 impl AsyncSocket for Retrying {
     fn socket_ref(&self) -> &Socket {
-        self.0.socket_ref()
+        self.socket.socket_ref()
     }
 
     fn socket_mut(&mut self) -> &mut Socket {
-        self.0.socket_mut()
+        self.socket.socket_mut()
     }
 
     fn new(protocol: isize) -> io::Result<Self> {
-        TokioSocket::new(protocol).map(Self)
+        TokioSocket::new(protocol).map(Self::from)
     }
 
     fn poll_send(&self, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         // A request that cannot be sent counts as sent, because an error would end the connection.
-        until_done(|| self.0.poll_send(cx, buf)).map(|sent| sent.unwrap_or(Ok(buf.len())))
+        until_done(|| self.socket.poll_send(cx, buf)).map(|sent| sent.unwrap_or(Ok(buf.len())))
     }
 
     fn poll_send_to(
@@ -79,11 +93,13 @@ impl AsyncSocket for Retrying {
         buf: &[u8],
         addr: &SocketAddr,
     ) -> Poll<io::Result<usize>> {
-        until_done(|| self.0.poll_send_to(cx, buf, addr)).map(|sent| sent.unwrap_or(Ok(buf.len())))
+        until_done(|| self.socket.poll_send_to(cx, buf, addr))
+            .map(|sent| sent.unwrap_or(Ok(buf.len())))
     }
 
     fn poll_recv<B: BufMut>(&self, cx: &mut Context<'_>, buf: &mut B) -> Poll<io::Result<()>> {
-        until_done(|| self.0.poll_recv(cx, buf)).map(|read| read.unwrap_or_else(|| Err(overrun())))
+        until_done(|| self.socket.poll_recv(cx, buf))
+            .map(|read| read.unwrap_or_else(|| Err(overrun())))
     }
 
     fn poll_recv_from<B: BufMut>(
@@ -91,12 +107,20 @@ impl AsyncSocket for Retrying {
         cx: &mut Context<'_>,
         buf: &mut B,
     ) -> Poll<io::Result<SocketAddr>> {
-        until_done(|| self.0.poll_recv_from(cx, buf))
-            .map(|read| read.unwrap_or_else(|| Err(overrun())))
+        // This is the method with which `netlink-proto` reads.
+        let mut datagram = self.datagram.borrow_mut();
+        datagram.clear();
+        let read = ready!(until_done(|| self
+            .socket
+            .poll_recv_from(cx, &mut *datagram)));
+        let sender = read.unwrap_or_else(|| Err(overrun()))?;
+        self.interruptions.borrow_mut().expose(&mut datagram);
+        buf.put_slice(&datagram);
+        Poll::Ready(Ok(sender))
     }
 
     fn poll_recv_from_full(&self, cx: &mut Context<'_>) -> Poll<io::Result<(Vec<u8>, SocketAddr)>> {
-        until_done(|| self.0.poll_recv_from_full(cx))
+        until_done(|| self.socket.poll_recv_from_full(cx))
             .map(|read| read.unwrap_or_else(|| Err(overrun())))
     }
 }

@@ -382,6 +382,25 @@ impl Fastpath {
         Ok(self.container_links(&observe::links(&self.kernel, &self.bridge).await?))
     }
 
+    /// Like [`Self::attached_links`], but looks up each `expected` link that the list lacks.
+    /// Containers are detached by the result, and a list alone does not prove that a link is gone.
+    ///
+    /// # Errors
+    /// Fails if a netlink request fails or times out.
+    pub async fn confirmed_links(
+        &self,
+        mut expected: BTreeSet<&PortId>,
+    ) -> Result<Vec<AttachedLink>, Error> {
+        let mut links = Vec::from_iter(self.attached_links().await?);
+        for link in &links {
+            expected.remove(&link.port);
+        }
+        for port in expected {
+            links.extend(self.attached(port).await?);
+        }
+        Ok(links)
+    }
+
     fn container_links(&self, observed: &observe::Observed) -> BTreeSet<AttachedLink> {
         let attached = |(name, link): (&String, &Link)| {
             let Owner::Ours(mark) = &link.owner else {

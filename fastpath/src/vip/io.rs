@@ -56,7 +56,7 @@ impl VipKeeper {
     /// Fails if a netlink request fails or times out.
     pub async fn nics(&self) -> Result<Nics, Error> {
         let handle = &self.kernel.handle;
-        let links = all("interfaces", "list", || handle.link().get().execute()).await?;
+        let links = self.kernel.links().await?;
         let addresses = all("addresses", "list", || handle.address().get().execute()).await?;
 
         let mut nics = BTreeMap::new();

@@ -14,6 +14,7 @@ use crate::io::clock;
 use crate::node::Node;
 use crate::policy::PolicyStart;
 use crate::reconcile::io::host;
+use crate::store::State;
 use crate::store::io::{Loaded, Store};
 
 /// Restores the control plane. Also returns the router's identity.
@@ -46,7 +47,7 @@ pub(super) async fn restore(
     }
 
     let mut node_config = node_config(config, identity.clone(), &state, kernel);
-    let found = kernel_findings(&resources.fastpath).await?;
+    let found = kernel_findings(&resources.fastpath, &state).await?;
     // After a loss of identity, the bridge's MAC address is the trace of the old peer name. It must
     // be on disk before the reconciler replaces it.
     state.host.note_bridge(found.bridge_mac, identity.name());
@@ -114,7 +115,8 @@ async fn adopt_mtus(
 }
 
 /// Reads the container links and the bridge addresses that an earlier run has left in the kernel.
-async fn kernel_findings(fastpath: &Fastpath) -> anyhow::Result<KernelFindings> {
+async fn kernel_findings(fastpath: &Fastpath, state: &State) -> anyhow::Result<KernelFindings> {
+    let saved = Vec::from_iter(state.attachments.iter().filter_map(|one| one.key.port()));
     let interfaces = fastpath.observe_links().await?.links;
     let bridge = interfaces.get(fastpath.bridge().as_str());
     let on_bridge = bridge.into_iter().flat_map(|link| &link.addresses);
@@ -127,7 +129,7 @@ async fn kernel_findings(fastpath: &Fastpath) -> anyhow::Result<KernelFindings> 
         is_open: fastpath.firewall.is_host_open(),
         is_outward: fastpath.firewall.masquerades_outward(),
         bridge_mac: bridge.and_then(|link| link.mac),
-        links: fastpath.attached_links().await?.into_iter().collect(),
+        links: fastpath.confirmed_links(saved.iter().collect()).await?,
         interfaces: interfaces.into_keys().collect(),
     })
 }

@@ -469,17 +469,14 @@ fn table(name: &str, index: u32, vxlan_port: u16) -> Result<Vec<Row>, Error> {
     filter
         .attributes
         .push(NeighbourAttribute::Other(DefaultNla::new(0, Vec::new())));
-    let mut rows = Vec::new();
-    let note = |reply| {
-        if let RouteNetlinkMessage::NewNeighbour(message) = reply
-            && message.header.ifindex == index
-        {
-            rows.extend(row(&message, vxlan_port));
+    let of_port = |reply| match reply {
+        RouteNetlinkMessage::NewNeighbour(message) if message.header.ifindex == index => {
+            row(&message, vxlan_port)
         }
+        _ => None,
     };
-    batch::dump(RouteNetlinkMessage::GetNeighbour(filter), note)
-        .map_err(|error| Error::kernel(format!("FDB entries of {name}"), "list", &error))?;
-    Ok(rows)
+    batch::dump(&RouteNetlinkMessage::GetNeighbour(filter), of_port)
+        .map_err(|error| Error::kernel(format!("FDB entries of {name}"), "list", &error))
 }
 
 /// Parses one FDB entry. Returns `None` for local addresses of the host, and for kinds that Weft
@@ -562,10 +559,7 @@ fn neighbours(
         }
         Some((address?, mac?))
     };
-    let mut found = Vec::new();
-    batch::dump(RouteNetlinkMessage::GetNeighbour(filter), |reply| {
-        found.extend(entry(reply))
-    })
-    .map_err(|error| Error::kernel(format!("neighbours of {bridge}"), "list", &error))?;
+    let found = batch::dump(&RouteNetlinkMessage::GetNeighbour(filter), entry)
+        .map_err(|error| Error::kernel(format!("neighbours of {bridge}"), "list", &error))?;
     Ok(found.into_iter().collect())
 }

@@ -75,9 +75,7 @@ pub(crate) async fn observe(
 
 /// Reads all interfaces, without their addresses and offloads.
 pub(crate) async fn interfaces(kernel: &Kernel) -> Result<Observed, Error> {
-    let request = || kernel.handle.link().get().execute();
-    let messages = all("interfaces", "list", request).await?;
-    Ok(read(&messages))
+    Ok(read(&kernel.links().await?))
 }
 
 /// Reads everything except FDB and neighbour entries, of which there may be thousands.

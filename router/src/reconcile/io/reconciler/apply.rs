@@ -268,7 +268,8 @@ async fn write_links(
     if let Ok(interfaces) = trusted.await {
         status.trusted_interfaces = interfaces;
     }
-    status.links = fastpath.attached_links().await.ok().map(Vec::from_iter);
+    let ports = desired.local.links.ports.keys().collect();
+    status.links = fastpath.confirmed_links(ports).await.ok();
     was_changed || health(status) != before
 }
 
