@@ -1,12 +1,12 @@
 //! Reads the routes of a namespace, and adds the connected routes of the bridge.
 
-use std::future::ready;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::AsFd as _;
 
-use futures_util::TryStreamExt as _;
 use ipnet::IpNet;
-use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
+use netlink_packet_core::{
+    NLM_F_ACK, NLM_F_CREATE, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload, NlasIterator,
+};
 use netlink_packet_route::route::{
     RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
 };
@@ -15,7 +15,7 @@ use netlink_sys::protocols::NETLINK_ROUTE;
 use rtnetlink::RouteMessageBuilder;
 
 use super::netlink::{Kernel, all, ask, first};
-use super::sys;
+use super::{batch, sys};
 use crate::error::Error;
 
 /// The metric that the kernel gives to connected IPv6 routes.
@@ -112,32 +112,77 @@ pub(crate) fn device(kernel: &Kernel, route: &RouteMessage) -> Option<String> {
     sys::name(kernel.socket().ok()?, index).ok()
 }
 
-/// Returns all routes of one address family.
+/// Returns all routes of one address family in a container, which has few.
 pub(crate) async fn dump(
-    kernel: &Kernel,
+    inside: &Kernel,
     family: AddressFamily,
 ) -> Result<Vec<RouteMessage>, Error> {
+    let request = || inside.handle.route().get(query(family)).execute();
+    let mut routes = all("routes", "list", request).await?;
     // For a family that it lacks, the kernel dumps the routes of all others.
-    dump_matching(kernel, family, |route| {
-        route.header.address_family == family
-    })
-    .await
+    routes.retain(|route| route.header.address_family == family);
+    Ok(routes)
 }
 
-/// Returns the wanted routes of one address family, or of all with `Unspec`.
-pub(crate) async fn dump_matching(
-    kernel: &Kernel,
-    family: AddressFamily,
-    is_wanted: impl Fn(&RouteMessage) -> bool,
+/// What a route is chosen by before it is parsed.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct RouteKey {
+    pub(crate) destination: IpNet,
+    pub(crate) table: u32,
+    pub(crate) protocol: RouteProtocol,
+}
+
+impl RouteKey {
+    /// Reads the payload of a route message; `None` for another family than IPv4 and IPv6.
+    fn read(payload: &[u8]) -> Option<Self> {
+        // `struct rtmsg`.
+        let (&[family, length, _, _, table, protocol, ..], attributes) =
+            payload.split_first_chunk::<12>()?;
+        // A default route has no destination attribute.
+        let mut address = match i32::from(family) {
+            libc::AF_INET => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
+            libc::AF_INET6 => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
+            _ => return None,
+        };
+        let mut table = u32::from(table);
+        for attribute in NlasIterator::new(attributes) {
+            let attribute = attribute.ok()?;
+            let value = attribute.value();
+            match (attribute.kind(), address) {
+                (libc::RTA_TABLE, _) => table = u32::from_ne_bytes(value.try_into().ok()?),
+                (libc::RTA_DST, IpAddr::V4(_)) => address = <[u8; 4]>::try_from(value).ok()?.into(),
+                (libc::RTA_DST, _) => address = <[u8; 16]>::try_from(value).ok()?.into(),
+                _ => {}
+            }
+        }
+        Some(Self {
+            destination: IpNet::new(address, length).ok()?,
+            table,
+            protocol: protocol.into(),
+        })
+    }
+}
+
+/// Returns the wanted IP routes in all tables of the calling thread's namespace.
+///
+/// A host that runs BGP may have a million routes, and the kernel cannot filter them by
+/// destination. So the others are neither parsed nor kept, and no timeout applies.
+pub(crate) fn dump_matching(
+    is_wanted: impl Fn(RouteKey) -> bool,
 ) -> Result<Vec<RouteMessage>, Error> {
+    let request = RouteNetlinkMessage::GetRoute(query(AddressFamily::Unspec));
+    let is_wanted = |payload: &[u8]| RouteKey::read(payload).is_some_and(&is_wanted);
+    let route = |row| match row {
+        RouteNetlinkMessage::NewRoute(route) => Some(route),
+        _ => None,
+    };
+    batch::skim(&request, is_wanted, route).map_err(|error| Error::kernel("routes", "list", &error))
+}
+
+fn query(family: AddressFamily) -> RouteMessage {
     let mut query = RouteMessageBuilder::<Ipv4Addr>::new().build();
     query.header.address_family = family;
-    let request = || {
-        let routes = kernel.handle.route().get(query.clone()).execute();
-        // Filter while streaming: a host that runs BGP may have a million routes.
-        routes.try_filter(|route| ready(is_wanted(route)))
-    };
-    all("routes", "list", request).await
+    query
 }
 
 /// Whether a route is a unicast default route in the main table.

@@ -90,7 +90,7 @@ impl RouteKeeper {
             let has_guard = self.guard.read_rules(&self.kernel).await?;
             let mut messages = Vec::new();
             if has_guard || host.has_subnets {
-                messages = observe::dump(&self.kernel, subnets, self.guard.table).await?;
+                messages = observe::dump(subnets, self.guard.table)?;
             }
             self.guard.read_routes(&messages);
             Arc::make_mut(host).routes = observe::foreign_routes(&self.kernel, &messages).await?;

@@ -1,6 +1,5 @@
 //! Reads the routes of the host that affect containers.
 
-use netlink_packet_route::AddressFamily;
 use netlink_packet_route::route::{RouteHeader, RouteMessage, RouteType};
 
 use super::ranges;
@@ -15,9 +14,7 @@ use crate::link::io::observe::address_of;
 /// own routes for the container ranges are left out, or they would be reported as overlaps. So
 /// are `throw` routes, which only pass the lookup on to the next table.
 pub(super) async fn affecting(kernel: &Kernel, needs: &Needs) -> Result<Vec<HostRoute>, Error> {
-    let matters =
-        |route: &RouteMessage| destination(route).is_some_and(|net| needs.is_affected_by(net));
-    let messages = dump_matching(kernel, AddressFamily::Unspec, matters).await?;
+    let messages = dump_matching(|route| needs.is_affected_by(route.destination))?;
     let addresses = all("addresses", "list", || {
         kernel.handle.address().get().execute()
     })

@@ -150,13 +150,15 @@ impl Inspector<'_> {
     }
 
     async fn default_mtu(&self) -> Result<Option<(u32, Underlay)>, Error> {
+        let mut defaults = routes::dump_matching(|route| route.destination.prefix_len() == 0)?;
+        defaults.retain(routes::is_default);
         for (family, underlay) in [
             (AddressFamily::Inet, Underlay::V4),
             (AddressFamily::Inet6, Underlay::V6),
         ] {
-            for route in routes::dump(self.kernel, family).await? {
-                if routes::is_default(&route)
-                    && let Some(mtu) = self.route_mtu(&route).await?
+            for route in &defaults {
+                if route.header.address_family == family
+                    && let Some(mtu) = self.route_mtu(route).await?
                 {
                     return Ok(Some((mtu, underlay)));
                 }

@@ -16,10 +16,10 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL};
+use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::route::{
     RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteType,
 };
-use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 
 use crate::error::Error;
 use crate::host::Needs;
@@ -104,7 +104,8 @@ pub(super) async fn retain(
         let wanted = if is_to_bridge { &halves } else { ranges };
         is_ours(route, bridge) && destination(route).is_some_and(|to| !wanted.contains(&to))
     };
-    for route in dump_matching(kernel, AddressFamily::Unspec, is_obsolete).await? {
+    let found = dump_matching(|route| route.protocol == RouteProtocol::Kernel)?;
+    for route in found.into_iter().filter(is_obsolete) {
         remove(kernel, route).await?;
     }
     Ok(())

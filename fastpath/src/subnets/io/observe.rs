@@ -2,23 +2,16 @@
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::ready;
-use std::net::Ipv4Addr;
 
-use futures_util::TryStreamExt as _;
 use ipnet::IpNet;
-use netlink_packet_route::AddressFamily;
 use netlink_packet_route::address::AddressScope;
 use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
-use netlink_packet_route::route::{
-    RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteType,
-};
-use rtnetlink::RouteMessageBuilder;
+use netlink_packet_route::route::{RouteHeader, RouteMessage, RouteProtocol, RouteType};
 
 use crate::MacAddr;
 use crate::error::Error;
 use crate::io::netlink::{Kernel, all};
-use crate::io::routes::{destination, interface, next_hops};
+use crate::io::routes::{destination, dump_matching, interface, next_hops};
 use crate::link::io::observe::{address_of, controller_of, is_in_vrf, kind_of, mac_of, name_of};
 use crate::names::GROUP;
 use crate::subnets::SubnetRoutes;
@@ -78,10 +71,7 @@ pub(super) async fn guests(
     kernel: &Kernel,
     interfaces: &BTreeMap<String, Interface>,
 ) -> Result<BTreeMap<String, BTreeSet<IpNet>>, Error> {
-    let links = all("interfaces", "list", || {
-        kernel.handle.link().get().execute()
-    })
-    .await?;
+    let links = kernel.links().await?;
     let with_nic: BTreeSet<u32> = links
         .iter()
         .filter(|link| is_nic(link))
@@ -96,8 +86,7 @@ pub(super) async fn guests(
 
 /// Returns the names of the VRF devices and of their ports.
 pub(super) async fn vrfs(kernel: &Kernel) -> Result<BTreeSet<String>, Error> {
-    let dump = || kernel.handle.link().get().execute();
-    let links = all("interfaces", "list", dump).await?;
+    let links = kernel.links().await?;
     let in_vrfs = links.iter().filter(|link| is_in_vrf(link));
     Ok(in_vrfs.filter_map(name_of).collect())
 }
@@ -115,26 +104,8 @@ fn is_nic(port: &LinkMessage) -> bool {
 }
 
 /// Returns the routes that overlap a subnet, and all those of one `table`.
-pub(super) async fn dump(
-    kernel: &Kernel,
-    subnets: &SubnetRoutes,
-    table: u32,
-) -> Result<Vec<RouteMessage>, Error> {
-    let mut query = RouteMessageBuilder::<Ipv4Addr>::new().build();
-    query.header.address_family = AddressFamily::Unspec;
-    let matters = |route: &RouteMessage| {
-        let overlaps = destination(route).is_some_and(|network| subnets.is_affected_by(network));
-        ready(overlaps || route.attributes.contains(&RouteAttribute::Table(table)))
-    };
-    all("routes", "list", || {
-        kernel
-            .handle
-            .route()
-            .get(query.clone())
-            .execute()
-            .try_filter(matters)
-    })
-    .await
+pub(super) fn dump(subnets: &SubnetRoutes, table: u32) -> Result<Vec<RouteMessage>, Error> {
+    dump_matching(|route| route.table == table || subnets.is_affected_by(route.destination))
 }
 
 /// Returns the destinations that the main table discards.
