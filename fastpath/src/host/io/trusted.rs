@@ -1,6 +1,6 @@
 //! Finds the interfaces on which VXLAN may travel in a cluster with a secret.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
 use netlink_packet_route::address::AddressScope;
@@ -35,29 +35,39 @@ impl Prerequisites {
         if subnets.is_empty() {
             return Ok(None);
         }
-        let mut found = Vec::new();
+        // One link may have thousands of addresses, as `kube-ipvs0` does.
+        let mut by_link = BTreeMap::<u32, Vec<(IpNet, AddressScope)>>::new();
         let request = || self.kernel.handle.address().get().execute();
         for message in all("addresses", "list", request).await? {
             let is_trusted = |net: &IpNet| subnets.iter().any(|one| one.contains(&net.addr()));
-            let Some(net) = address_of(&message).filter(is_trusted) else {
-                continue;
-            };
-            let Some(link) = self.kernel.link_at(message.header.index).await? else {
+            if let Some(net) = address_of(&message).filter(is_trusted) {
+                let addresses = by_link.entry(message.header.index).or_default();
+                addresses.push((net, message.header.scope));
+            }
+        }
+
+        let mut found = Vec::new();
+        for (index, addresses) in by_link {
+            let Some(link) = self.kernel.link_at(index).await? else {
                 continue;
             };
             let interface = name_of(&link).unwrap_or_default();
             let is_loopback = link.header.flags.contains(LinkFlags::Loopback)
                 || kind_of(&link) == Some(&InfoKind::Dummy);
-            // 127.0.0.1 and the service addresses of kube-proxy are no peer's destination.
-            let is_private = message.header.scope == AddressScope::Host || is_internal(&interface);
-            if link.attributes.contains(&LinkAttribute::Group(GROUP)) || is_loopback && is_private {
+            // The service addresses of kube-proxy and 127.0.0.1 are no peer's destination.
+            if link.attributes.contains(&LinkAttribute::Group(GROUP))
+                || is_loopback && is_internal(&interface)
+            {
                 continue;
             }
-            found.push(TrustedAddress {
+            let reachable = addresses
+                .into_iter()
+                .filter(|(_, scope)| !is_loopback || *scope != AddressScope::Host);
+            found.extend(reachable.map(|(net, _)| TrustedAddress {
                 net,
-                interface,
+                interface: interface.clone(),
                 is_loopback,
-            });
+            }));
         }
         Ok(interfaces(found))
     }
