@@ -39,6 +39,8 @@ const RECORD_LIMIT: usize = 1 << 20;
 const COUNTER_LIMIT: u64 = 1 << 62;
 /// Estimated size of a signed record without its entries, in bytes.
 const RECORD_OVERHEAD: usize = 300;
+/// Maximum size of the entries of one record, in bytes.
+pub(crate) const ENTRIES_LIMIT: usize = RECORD_LIMIT - RECORD_OVERHEAD;
 /// Estimated size of a removal, in bytes.
 const REMOVAL_SIZE: usize = 400;
 

@@ -705,6 +705,12 @@ impl Mesh {
         }
     }
 
+    /// The bytes that our record has left for further entries; `None` if the entries exceed the
+    /// limit, so that the peers lack some.
+    pub fn record_room(&self) -> Option<usize> {
+        crate::directory::ENTRIES_LIMIT.checked_sub(self.own.record.entries.size())
+    }
+
     /// Adds an address at which peers can dial this router to its record, unless the addresses are
     /// configured.
     pub fn advertise(&mut self, address: IpAddr, now: Instant) {

@@ -1,10 +1,12 @@
 //! This router's own record, and the rate-limited publishing of its changes.
 
+mod room;
+
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use crate::addresses::{LOCAL_LIMIT, MeshAddresses, Nic, Observations};
-use crate::directory::{Directory, Entry, Merge, Signed, Stamp};
+use crate::directory::{Directory, ENTRIES_LIMIT, Entry, Merge, Signed, Stamp};
 use crate::identity::Identity;
 use crate::mesh::{Counters, MeshConfig};
 use crate::peer::{Incarnation, PeerName};
@@ -269,7 +271,8 @@ impl OwnRecord {
     }
 
     /// Signs the record and stores it in the directory. Returns the message to gossip; `None` if
-    /// publishing is not due, nothing has changed, or the record is too large.
+    /// publishing is not due, nothing has changed, or the directory is full. Of too many entries,
+    /// it signs those that fit.
     pub(crate) fn publish(
         &mut self,
         directory: &mut Directory,
@@ -288,7 +291,11 @@ impl OwnRecord {
             .entries
             .set_all(relayed.listed().into_iter().map(|peer| (peer, NoSession)));
         let old = directory.record(self.record.name)?;
-        let changes = self.record.entries.changes_since(&old.entries);
+        let mut record = self.record.clone();
+        if record.entries.size() > ENTRIES_LIMIT {
+            record.entries = room::fit(&record.entries, &old.entries);
+        }
+        let changes = record.entries.changes_since(&old.entries);
         let base = old.version;
         let restarted = old.incarnation != self.record.incarnation;
         if changes.is_empty() && !restarted {
@@ -296,7 +303,8 @@ impl OwnRecord {
         }
 
         self.record.version += 1;
-        let signed = Signed::new(self.record.clone(), &self.identity);
+        record.version = self.record.version;
+        let signed = Signed::new(record, &self.identity);
         let Record {
             name: owner,
             incarnation,
@@ -322,7 +330,8 @@ impl OwnRecord {
             if !was_oversized {
                 tracing::error!(
                     bytes = self.record.entries.size(),
-                    "this router's record is too large: peers see no change until it shrinks"
+                    "the cluster's records are too large in all: peers see no change of this \
+                     router's until one shrinks"
                 );
             }
             // Each peer would refuse the update and fetch the whole previous record. The rate limit

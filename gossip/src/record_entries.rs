@@ -244,6 +244,12 @@ impl RecordEntries {
     pub(crate) fn size(&self) -> usize {
         OVERHEAD * self.slots.len() + self.bytes.len()
     }
+
+    /// The share of one entry in [`Self::size`]; 0 if it is absent.
+    pub(crate) fn size_of(&self, key: &EntryKey) -> usize {
+        self.value(key.kind, &key.id.0)
+            .map_or(0, |value| OVERHEAD + key.id.0.len() + value.len())
+    }
 }
 
 impl Serialize for RecordEntries {
@@ -289,6 +295,11 @@ impl<'a> RawEntry<'a> {
             id: &key.id.0,
             value: &value.0,
         }
+    }
+
+    /// The share of the entry in [`RecordEntries::size`].
+    pub(crate) fn size(self) -> usize {
+        OVERHEAD + self.id.len() + self.value.len()
     }
 
     fn key(self) -> (u16, &'a [u8]) {

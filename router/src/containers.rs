@@ -14,6 +14,7 @@
 
 pub(crate) mod arguments;
 pub mod attachments;
+pub(crate) mod budget;
 pub(crate) mod docker;
 pub(crate) mod docker_dns;
 pub(crate) mod duplicates;
@@ -108,6 +109,7 @@ pub(crate) struct Containers {
     /// The attach calls whose link the reconciler is still creating, each with its prepared reply.
     connecting: BTreeMap<CallId, (LinkKey, Response)>,
     clock: WallClock,
+    budget: budget::Budget,
     duplicates: Duplicates,
     /// The host veths of the containers whose ports stay closed until their identity and their
     /// policies are known (`policy/permits.rs`).
@@ -175,6 +177,7 @@ impl Containers {
                 unix_time: Duration::ZERO,
                 read_at: now,
             },
+            budget: budget::Budget::default(),
             duplicates: Duplicates::default(),
             closed: BTreeSet::new(),
             losing: BTreeMap::new(),
@@ -302,6 +305,7 @@ impl Containers {
             !request.attachment.names.is_empty() || !request.attachment.labels.is_empty();
         if let Some(known) = self.attachments.get(&key) {
             request.complete_from(known)?;
+            self.budget.check(&request.attachment, Some(known))?;
         } else {
             self.complete_new(&mut request, addresses, now)?;
         }
@@ -340,6 +344,10 @@ impl Containers {
         let settings = &self.settings;
         let within = request.within;
         let new = &mut request.attachment;
+        if new.names.is_empty() {
+            new.names = request.default_names.clone();
+        }
+        self.budget.check(new, None)?;
         if new.addresses.is_empty()
             && let Some(former) = self.former_address(new, within, addresses)
         {
@@ -352,9 +360,6 @@ impl Containers {
         let first = new.addresses[0].addr();
         new.mac = request.mac.unwrap_or_else(|| MacAddr::from_ip(first));
         new.since = self.leased_at(first, now);
-        if new.names.is_empty() {
-            new.names = request.default_names.clone();
-        }
         Ok(())
     }
 

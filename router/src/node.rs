@@ -48,7 +48,7 @@ use weft_sleeve::dataplane::{Counters, Event};
 
 use crate::api::{CALL_LIMIT, Call, CallId, Failure, RETRY_INTERVAL, Reply, done};
 use crate::containers::attachments::LinkKey;
-use crate::containers::{AttachReply, AttachRequest, names};
+use crate::containers::{AttachReply, AttachRequest, budget, names};
 use crate::peers::network::{ClusterChanges, Network};
 use crate::peers::{Peers, PeersConfig};
 use crate::reconcile::{
@@ -320,6 +320,16 @@ impl Node {
         if call.takes_an_address() && self.peers.network.mesh.is_locked_out() {
             let text = "this host was removed from the cluster; see `weft status`";
             return Err(ApiError::failed(text).into());
+        }
+
+        if call.takes_an_address()
+            && let Err(full) = budget::check_room_for_address(&self.peers.network.mesh)
+            && !self
+                .local
+                .containers
+                .is_repeat(&call.request, &self.peers.addresses)
+        {
+            return Err(full.into());
         }
 
         match &call.request {

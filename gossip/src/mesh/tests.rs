@@ -218,24 +218,50 @@ fn changes_that_follow_each_other_quickly_are_published_together() {
 }
 
 #[test]
-fn an_oversized_record_is_not_gossiped_until_it_shrinks() {
+fn an_overfull_record_keeps_its_entries_and_still_gossips_their_changes() {
+    use crate::SampleEntry;
+    use std::collections::BTreeMap;
+
     let mut harness = Harness::new(origin());
     harness.wait(Duration::from_millis(100));
-    let heard = harness.peer.changes();
-    let small = harness.mesh.own.record.entries.clone();
-    let many = (0..100_000).map(|id| (u64::MAX - id, crate::SampleEntry(u64::MAX)));
-    harness.mesh.own.record.entries.set_all(many);
-    publish(&mut harness, 1);
-    harness.carry();
-    harness.wait(Duration::from_millis(100));
-    assert!(harness.mesh.own.due().is_none());
-    assert_eq!(harness.peer.changes(), heard);
+    let mut set = |wanted: &BTreeMap<u64, u64>| {
+        let version = harness.mesh.own_record().version;
+        let entries = wanted.iter().map(|(id, value)| (*id, SampleEntry(*value)));
+        harness.mesh.set_all(entries, harness.now);
+        harness.wait(Duration::from_millis(100));
+        let mesh = &harness.mesh;
+        let record = mesh.directory.record(mesh.name()).unwrap();
+        assert_eq!(record.version, version + 1);
+        let signed = record
+            .entries
+            .readable()
+            .map(|(id, SampleEntry(value))| (id, value));
+        let signed: BTreeMap<u64, u64> = signed.collect();
+        assert!(
+            signed
+                .iter()
+                .all(|(id, value)| wanted.get(id) == Some(value))
+        );
+        assert_eq!(mesh.record_room().is_some(), signed == *wanted);
+        signed
+    };
 
-    harness.mesh.own.record.entries = small;
-    publish(&mut harness, 2);
-    harness.carry();
-    harness.wait(Duration::from_millis(100));
-    assert_eq!(harness.peer.changes(), heard + 1);
+    // The newcomers sort before these.
+    let old = |number: u64| u64::MAX - number;
+    let mut wanted: BTreeMap<u64, u64> = (0..100).map(|number| (old(number), 1)).collect();
+    set(&wanted);
+    wanted.extend((1 << 40..).take(36_000).map(|id| (id, u64::MAX)));
+    let full = set(&wanted);
+    assert!((25_000..wanted.len()).contains(&full.len()));
+
+    wanted.remove(&old(0));
+    wanted.insert(old(1), u64::MAX);
+    let changed = set(&wanted);
+    let lost = Vec::from_iter(full.keys().filter(|id| !changed.contains_key(id)));
+    assert_eq!(lost, [&old(0)]);
+
+    wanted.retain(|id, _| !full.contains_key(id));
+    assert_eq!(set(&wanted), wanted);
 }
 
 #[test]

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use weft_api::{
-    ApiError, Code, NAMES_LIMIT, Problem, Registration, best_name_first, dns_name, full_name,
-    parse_full_name, split_name,
+    ApiError, NAMES_LIMIT, Registration, best_name_first, dns_name, full_name, parse_full_name,
+    split_name,
 };
 use weft_fastpath::MacAddr;
 use weft_gossip::{Mesh, PeerName, RecordEntries};
@@ -22,11 +22,6 @@ const LISTED_PORTS: usize = 4096;
 /// The names of one container.
 pub(crate) type Names = BTreeSet<String>;
 
-/// The maximum size, in bytes, of the names and labels that a host gossips. A Compose service has
-/// about 500 bytes, so some 750 fit, and most of the record (1 MiB) is left for its other entries.
-const HOST_LIMIT: usize = 384 << 10;
-/// The same for one container.
-const CONTAINER_LIMIT: usize = 48 << 10;
 /// The maximum size of one container's entry including its host ports, each of at most `PORT_SIZE`
 /// bytes. A record entry holds at most 64 KiB.
 const ENTRY_LIMIT: usize = 62 << 10;
@@ -115,8 +110,9 @@ pub(crate) fn published(mesh: &Mesh, peer: PeerName, mac: MacAddr) -> Vec<String
 }
 
 /// Publishes the names, ids and labels of the local containers in our record.
-pub(crate) fn publish(containers: &Containers, mesh: &mut Mesh, now: Instant) {
-    let (fitting, _) = split_at_limits(containers);
+pub(crate) fn publish(containers: &mut Containers, mesh: &mut Mesh, now: Instant) {
+    containers.budget.allot(containers.attachments.values());
+    let fitting = Vec::from_iter(containers.iter().filter(|one| containers.budget.has(one)));
     let lists_ports = fitting.iter().map(|one| one.ports().len()).sum::<usize>() <= LISTED_PORTS;
     let described = fitting
         .iter()
@@ -166,51 +162,8 @@ fn naming(container: &Attachment, lists_ports: bool) -> Option<Naming> {
     })
 }
 
-/// Returns a problem for each container that [`publish`] leaves out.
-pub(crate) fn unpublished(containers: &Containers) -> impl Iterator<Item = Problem> {
-    let (_, too_large) = split_at_limits(containers);
-    too_large.into_iter().map(|one| {
-        let name = one.name();
-        let message = format!(
-            "the names and labels of {name} are too large to gossip: it is not in DNS, and \
-             selectors on other hosts do not match it"
-        );
-        let remedy = format!(
-            "recreate it with fewer labels or names; the limits are {} KiB per container and {} \
-             KiB per host",
-            CONTAINER_LIMIT >> 10,
-            HOST_LIMIT >> 10
-        );
-        Problem::error(Code::LabelsTooLarge, name, message, remedy)
-    })
-}
-
-/// Returns the containers whose names and labels fit into the record, and the rest, which are the
-/// largest ones.
-///
-/// A container is published completely or not at all. With only some of its labels, or without its
-/// namespace, it could match a selector that is meant to exclude it.
-fn split_at_limits(containers: &Containers) -> (Vec<&Attachment>, Vec<&Attachment>) {
-    let mut all: Vec<&Attachment> = containers.iter().collect();
-    all.sort_by_cached_key(|one| size(one));
-
-    let mut fitting = Vec::new();
-    let mut too_large = Vec::new();
-    let mut total = 0;
-    for container in all {
-        let size = size(container);
-        total += size;
-        if size <= CONTAINER_LIMIT && total <= HOST_LIMIT {
-            fitting.push(container);
-        } else {
-            too_large.push(container);
-        }
-    }
-    (fitting, too_large)
-}
-
 /// Returns the size of a container's names and labels in the record, in bytes.
-fn size(container: &Attachment) -> usize {
+pub(super) fn size(container: &Attachment) -> usize {
     let labels = container
         .labels
         .iter()

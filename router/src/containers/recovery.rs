@@ -34,6 +34,7 @@ impl Containers {
         addresses: &mut Addresses,
         now: Instant,
     ) {
+        self.budget.inherit(former);
         self.recover(former, |_| true, addresses, now);
     }
 

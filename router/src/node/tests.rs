@@ -564,6 +564,7 @@ fn attaching_again_answers_the_same_and_other_addresses_are_refused() {
 }
 
 mod docker;
+mod full_record;
 mod host;
 mod leases;
 mod membership;

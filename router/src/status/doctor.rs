@@ -10,8 +10,8 @@ use weft_api::{Code, Diagnosis, Finding, Problem};
 use weft_fastpath::Component;
 
 use super::Overview;
+use crate::containers::budget::unpublished;
 use crate::containers::docker_dns;
-use crate::containers::names::unpublished;
 use crate::entries;
 use crate::peers::Electorate;
 use crate::peers::datapath::Peer;
@@ -106,7 +106,7 @@ impl Overview<'_> {
         if self.answers_names() {
             add(findings, self.docker.without_dns(containers));
         }
-        add(findings, unpublished(containers));
+        add(findings, unpublished(containers, &self.network.mesh));
         add(findings, self.name_server_problem());
 
         add(findings, self.container_drops().problems(host, self.now));

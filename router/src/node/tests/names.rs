@@ -3,8 +3,8 @@
 use weft_dns::Named;
 
 use super::*;
+use crate::containers::budget::unpublished;
 use crate::containers::entries::Container;
-use crate::containers::names::unpublished;
 
 /// Returns the containers last sent to the DNS server, each as its names and addresses.
 fn sent_to_dns(outputs: Vec<Output>) -> Option<Vec<String>> {
@@ -135,9 +135,10 @@ fn containers_with_too_many_labels_are_left_out_whole_and_reported() {
         .readable::<Container>();
     assert_eq!((sent_to_dns.len(), details.count()), (10, 10));
     bench.assert_problem(Code::LabelsTooLarge);
-    let left_out: Vec<_> = unpublished(&bench.node.local.containers)
-        .map(|one| one.subject)
-        .collect();
+    let left_out: Vec<_> =
+        unpublished(&bench.node.local.containers, &bench.node.peers.network.mesh)
+            .map(|one| one.subject)
+            .collect();
     assert!(
         left_out.len() == 3 && left_out.contains(&"greedy0".to_owned()),
         "{left_out:?}"
