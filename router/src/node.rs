@@ -30,6 +30,7 @@ mod local;
 mod name_server;
 mod output;
 mod reload;
+mod returning;
 mod startup;
 mod views;
 
@@ -62,6 +63,7 @@ use calls::{Attempt, Calls, Success};
 pub use config::NodeConfig;
 use local::LocalHost;
 pub use output::Output;
+use returning::HeldPeers;
 
 /// The maximum number of reconcile passes after one batch. The limit keeps a bug from blocking the
 /// event loop.
@@ -79,6 +81,7 @@ pub struct Node {
     peers: Peers,
     local: LocalHost,
     updates: UpdateTracker,
+    held: HeldPeers,
     /// The calls that cannot complete yet, oldest first, each with the deadline of its next retry.
     /// Every reconcile pass retries them all, so the deadline only wakes an idle node.
     waiting: Vec<(Call, Instant)>,
@@ -135,6 +138,7 @@ impl Node {
             now,
         );
         Self {
+            held: HeldPeers::new(&peers.network, &local.policies, now),
             peers,
             local,
             updates: UpdateTracker::default(),
@@ -629,10 +633,17 @@ impl Node {
                  this bug"
             );
             // The last pass may have returned before this step.
-            self.update_names_and_rules();
+            self.update_names_and_rules(now);
         }
 
         self.send_update();
+        let network = &self.peers.network;
+        self.held
+            .advance(network, &self.local.policies, &self.updates, now);
+        // A hold goes ahead of the keys that would let frames in.
+        for command in self.held.take_commands().into_iter().rev() {
+            self.outputs.push_front(Output::Data(command));
+        }
         if let Some(clients) = self.local.changed_dns_clients() {
             self.outputs.push_back(Output::DnsClients(clients));
         }
@@ -657,10 +668,12 @@ impl Node {
     /// Recomputes names and policies. Returns whether another pass is needed, because a container's
     /// port was opened or closed, the host has gained its first subnet route or lost its last, or a
     /// VIP election has new input.
-    fn update_names_and_rules(&mut self) -> bool {
+    fn update_names_and_rules(&mut self, now: Instant) -> bool {
         let had_routes = self.local.has_routes();
         let changed = self.peers.network.distribute(&mut self.updates);
         self.take_peer_outputs();
+        self.held
+            .peers_changed(&changed, &self.peers.network, &self.local.policies, now);
         self.local
             .update_names(changed, &self.peers.network, &mut self.outputs);
         self.local
@@ -703,7 +716,7 @@ impl Node {
         if self.send_record(now) {
             return true;
         }
-        if self.update_names_and_rules() {
+        if self.update_names_and_rules(now) {
             return true;
         }
         self.report_problems(now)
@@ -785,6 +798,9 @@ impl Node {
             self.observed.incarnation = incarnation;
             self.durability.change();
         }
+        let network = &self.peers.network;
+        self.held
+            .peers_changed(&changes.peers, network, &self.local.policies, now);
         self.peers.remove_overdue(&changes.peers, now);
     }
 
@@ -928,6 +944,7 @@ impl Node {
             self.peers.addresses.poll_timeout(),
             self.waiting.iter().map(|(_, retry_at)| *retry_at).min(),
             self.durability.poll_timeout(),
+            self.held.poll_timeout(),
             self.peers.removals.poll_timeout(),
             self.peers.pings.poll_timeout(),
             self.local.containers.poll_timeout(),

@@ -36,6 +36,12 @@ impl Mesh {
         self.catch_up = CatchUp::begin(now);
     }
 
+    /// The number of anti-entropy exchanges that this router has completed in this run. After each,
+    /// it has all that one peer knew.
+    pub fn exchanges(&self) -> u64 {
+        self.anti_entropy.completed
+    }
+
     /// Advances the start-up state machine, and publishes the stage.
     pub(super) fn advance_startup(&mut self, now: Instant) {
         let stage = self.cluster_entries.stage();

@@ -101,6 +101,8 @@ pub struct Dataplane {
     config: SessionConfig,
     switch: Switch,
     groups: Groups,
+    /// The peers whose frames are dropped.
+    held: BTreeSet<PeerName>,
     sessions: BTreeMap<PeerName, Session>,
     /// The receive keys. Copy-on-write, because threads hold a reference while they decrypt outside
     /// the lock.
@@ -126,6 +128,7 @@ impl Dataplane {
             },
             switch: Switch::default(),
             groups: Groups::default(),
+            held: BTreeSet::new(),
             sessions: BTreeMap::new(),
             opener: Arc::new(Opener::new(setup.me)),
             mac1_check: Mac1Check::new(&setup.noise_key, &setup.psk),
@@ -239,7 +242,15 @@ impl Dataplane {
             .sessions
             .get_mut(&data.peer)
             .ok_or(RejectReason::UnknownIndex)?;
-        session.receive(data, &mut self.batch)?;
+        let earlier_frames = self.batch.frames.len();
+        let received = session.receive(data, &mut self.batch);
+        if self.held.contains(&data.peer) {
+            for (frame, _) in self.batch.frames.drain(earlier_frames..) {
+                self.counters.drop(DropReason::PolicyPending);
+                self.batch.frame_pool.recycle(frame);
+            }
+        }
+        received?;
         // Only frames count as load on an inter-site link. A control chunk has a datagram of its
         // own, so the first chunk decides.
         if session.paths.is_inter_site()
@@ -382,6 +393,8 @@ impl Dataplane {
                 flooded,
             } => self.switch.set_endpoints(peer, macs, flooded),
             Command::Groups { peer, groups } => self.groups.set(peer, groups),
+            Command::Hold { peer, is_held } if is_held => _ = self.held.insert(peer),
+            Command::Hold { peer, .. } => _ = self.held.remove(&peer),
             Command::Address { peer, address } => self.set_address(peer, address),
             Command::UnusedAddresses { peer, addresses } => {
                 self.addresses.set_unused(peer, addresses);

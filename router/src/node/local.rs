@@ -431,8 +431,9 @@ impl LocalHost {
             }
         }
 
-        // What the previous run has left in the kernel is kept until gossip has caught up.
-        if !network.is_catching_up() {
+        // What the previous run has left in the kernel is kept until gossip has caught up. One
+        // exchange brings all records, even to a router that goes on waiting for other peers.
+        if !network.is_catching_up() || network.mesh.exchanges() > 0 {
             self.policies.end_inheritance();
         }
     }

@@ -94,7 +94,9 @@ impl Node {
 
     /// Advances only the sleeve sessions, and returns the commands for the data plane.
     pub(crate) fn resume_sleeve(&mut self, now: Instant) -> Vec<Command> {
-        self.peers.network.resume_sleeve(now)
+        let mut commands = self.held.take_commands();
+        commands.extend(self.peers.network.resume_sleeve(now));
+        commands
     }
 
     /// Starts the next burst of handshakes for [`Self::resume_sleeve`].

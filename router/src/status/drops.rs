@@ -218,6 +218,7 @@ fn of_sleeve(reason: SleeveReason) -> DropReason {
         SleeveReason::Congestion => DropReason::Congestion,
         SleeveReason::QueueFull => DropReason::QueueFull,
         SleeveReason::InjectFailed => DropReason::InjectFailed,
+        SleeveReason::PolicyPending => DropReason::PolicyPending,
     }
 }
 

@@ -11,7 +11,7 @@ use weft_tests::policies::file::{WEB, apply, two_hosts};
 use weft_tests::problems::{Code, follow_remedy, wait_ended, wait_problem};
 use weft_tests::process::Process;
 use weft_tests::timing::{Mode, median};
-use weft_tests::traffic::{ECHO_PORT, Echo, Flow, reaches, udp_round_trip, wait_reaches};
+use weft_tests::traffic::{ECHO_PORT, Echo, Flow, Stream, reaches, udp_round_trip, wait_reaches};
 use weft_tests::{Container, Fabric, Host, deadline, ensure_in_time, host, kernel, scenario};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -171,6 +171,32 @@ fn a_host_that_was_offline_has_the_policies_for_its_first_container_and_revives_
             host.wait_status("only egress is left", SOON, |status| {
                 status["published"][0].is_null() && status["egress"][0]["host"].is_string()
             })?;
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn a_restarted_router_admits_nothing_by_a_policy_that_was_replaced_meanwhile() -> Result<()> {
+    scenario(|fabric| {
+        let mut hosts = fabric.hosts(2)?;
+        hosts.iter_mut().for_each(|host| host.set_secret("sleeve"));
+        host::mesh(&mut hosts, &[])?;
+        let other = named(fabric, &hosts[0], "other")?;
+        let db = named(fabric, &hosts[1], "db")?;
+        let open = named(fabric, &hosts[1], "open")?;
+        for _ in 0..3 {
+            isolate(fabric, &hosts[0], "only", "web")?.success("apply")?;
+            wait_reaches(other.netns(), db.address(), SOON)?;
+            hosts[1].terminate()?;
+            isolate(fabric, &hosts[0], "only", "db")?.success("apply")?;
+
+            let stream = Stream::start(&other, &db, Duration::from_millis(1))?;
+            hosts[1].launch(&[])?;
+            wait_reaches(other.netns(), open.address(), SOON)?;
+            let log = stream.finish()?;
+            let admitted = log.sent() - log.lost();
+            ensure!(admitted == 0, "{admitted} datagrams have passed");
         }
         Ok(())
     })

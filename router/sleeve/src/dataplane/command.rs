@@ -95,6 +95,14 @@ pub enum Command {
         /// The groups that the peer wants; `None` for all.
         groups: Option<BTreeSet<IpAddr>>,
     },
+    /// Starts or stops dropping the frames that arrive from a peer. Its heartbeats still pass, and
+    /// so do the frames to it.
+    Hold {
+        /// The peer.
+        peer: PeerName,
+        /// Whether its frames are dropped. That outlasts its session.
+        is_held: bool,
+    },
     /// Immediately sends a heartbeat on the path in use, and reports its ack with
     /// [`super::Event::Pong`].
     Ping {

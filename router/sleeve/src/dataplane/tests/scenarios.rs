@@ -37,6 +37,22 @@ fn frames_of_every_size_cross_unchanged_in_both_directions() {
 }
 
 #[test]
+fn the_frames_of_a_held_peer_are_dropped_until_it_is_released() {
+    let mut net = Net::mesh(2);
+    let peer = name(0);
+    for (is_held, arrived) in [(true, 0), (false, 1)] {
+        net.command(1, Command::Hold { peer, is_held });
+        net.capture(0, &frame(mac(0), mac(1), 9014, 1));
+        net.capture(1, &frame(mac(1), mac(0), 60, 2));
+        net.run(MILLI);
+        assert_eq!(net.frames(1).len(), arrived);
+        assert_eq!(net.frames(0).len(), arrived + 1);
+    }
+    let drops = net.nodes[1].data.counters().drops;
+    assert_eq!(drops, [(DropReason::PolicyPending, 1)].into());
+}
+
+#[test]
 fn a_super_frame_crosses_with_its_virtio_header() {
     let mut net = Net::mesh(2);
     let offload = Offload {
