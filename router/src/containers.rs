@@ -47,7 +47,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipnet::{IpNet, Ipv4Net};
-use weft_api::{ApiError, ContainerLabels, Installation, Response};
+use weft_api::{ApiError, ContainerLabels, Installation, Request, Response};
 use weft_fastpath::nat::{Nat, NatTarget};
 use weft_fastpath::vip::DesiredVips;
 use weft_fastpath::{
@@ -82,13 +82,16 @@ pub(crate) struct Changes {
     /// Whether a container has become able or unable to take clients (`containers/serving.rs`),
     /// which concerns only this router's record and the VIPs.
     pub(crate) serving: bool,
+    /// Whether a container has gained or lost its default route through this host, which concerns
+    /// only the state file and the VIPs.
+    pub(crate) gateways: bool,
     /// Attachments that were connected and are now removed.
     pub(crate) ended: Vec<Attachment>,
     /// Container links that must be removed.
     pub(crate) gone_links: Vec<PortId>,
     /// Attachments that must be attached again, to get a default route through the new address of
     /// the bridge.
-    pub(crate) need_route: Vec<Attachment>,
+    pub(crate) need_route: Vec<LinkKey>,
 }
 
 /// The reply to a successful attach call.
@@ -319,6 +322,7 @@ impl Containers {
         let has_gateway = gateways.any(|gateway| self.host.has(gateway));
         self.connecting
             .insert(call, (key.clone(), request.answer(&link, &settings)));
+        let openness = (self.host.outward, self.host.is_hidden);
         if request.outward {
             // External access alone does not open the host.
             self.host.is_hidden = self.is_hidden();
@@ -327,10 +331,50 @@ impl Containers {
         if request.attachment.is_of_cni() {
             self.host.is_hidden = false;
         }
+        self.changes.any |= openness != (self.host.outward, self.host.is_hidden);
         request.attachment.has_gateway = has_gateway;
-        self.attachments.insert(key, request.attachment);
-        self.changes.any = true;
+        self.store(request.attachment);
         Ok(link)
+    }
+
+    /// Adds or replaces an attachment. A new gateway repeats the attach of every container, so a
+    /// change of nothing but the default route must not have the whole host computed again.
+    fn store(&mut self, new: Attachment) {
+        let Some(known) = self.attachments.get_mut(&new.key) else {
+            self.attachments.insert(new.key.clone(), new);
+            self.changes.any = true;
+            return;
+        };
+        self.changes.gateways |= *known != new;
+        known.has_gateway = new.has_gateway;
+        known.has_lost_gateway = new.has_lost_gateway;
+        self.changes.any |= *known != new;
+        *known = new;
+    }
+
+    /// Whether a call attaches a connected container again, without new names or labels.
+    pub(crate) fn only_repeats(&self, request: &Request) -> bool {
+        let Request::Attach(attach) = request else {
+            return false;
+        };
+        let known = self.attachments.get(&LinkKey {
+            id: attach.id(),
+            ifname: attach.ifname.clone(),
+        });
+        attach.names.is_empty()
+            && attach.labels.is_empty()
+            && known.is_some_and(|known| known.is_connected)
+    }
+
+    /// Returns an attachment if it needs a default route, and can be given one.
+    pub(crate) fn lacking_default_route(&self, key: &LinkKey) -> Option<&Attachment> {
+        let attachment = self.attachments.get(key)?;
+        (attachment.conflicts.is_empty() && attachment.lacks_default_route()).then_some(attachment)
+    }
+
+    /// Whether the kernel, the policies and the record have yet to follow a change.
+    pub(crate) fn has_changed(&self) -> bool {
+        self.changes.any
     }
 
     /// Gives a new container its addresses, its MAC address and, if it has none, its default

@@ -17,6 +17,7 @@ mod audit;
 mod boot;
 mod catalogue;
 mod catch_up;
+mod reattach;
 mod refusal;
 mod reload;
 mod resources;
@@ -32,10 +33,10 @@ use anyhow::{Context as _, bail, ensure};
 use futures_util::FutureExt as _;
 use sd_notify::NotifyState;
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Interval, MissedTickBehavior, interval_at};
-use weft_api::{ApiError, Attachment, Request, Response};
+use weft_api::{ApiError, Request, Response};
 use weft_fastpath::{
     BridgeName, Component, ContainerLink, Fastpath, Listener, ProbeEvent, Prober, VipSockets,
 };
@@ -66,6 +67,7 @@ use audit::Audit;
 pub use boot::guard;
 pub use catalogue::idle_metrics;
 use catch_up::CatchUp;
+use reattach::Reattach;
 pub use refusal::{check, overlapping_routes, underlay_in_vrf};
 use reload::Reloader;
 pub use reload::{ConfigSource, Reloaded};
@@ -211,6 +213,7 @@ struct Daemon {
     callers: Callers,
     catch_up: CatchUp<IncomingCall>,
     detached: Detached,
+    reattach: Reattach,
     /// The router is leaving the cluster, so new calls are rejected.
     leaving: bool,
     /// An API call has asked the router to stop.
@@ -297,6 +300,7 @@ impl Daemon {
             callers: Callers::default(),
             catch_up: CatchUp::new(),
             detached: Detached::default(),
+            reattach: Reattach::default(),
             leaving: false,
             must_stop: false,
             servers,
@@ -320,6 +324,7 @@ impl Daemon {
                 self.handle_call(call);
             }
             self.execute();
+            self.attach_again();
             self.handle_timers();
             if let Some(audit) = &mut self.audit {
                 audit.check(&self.node);
@@ -386,7 +391,8 @@ impl Daemon {
                 () = clock::sleep_until(Some(problem_log.next_update())), if !self.leaving => {
                     self.node.log_problems(problem_log, clock::now());
                 }
-                // The next iteration handles these timers.
+                // The next iteration handles these.
+                () = self.reattach.due() => {}
                 () = clock::sleep_until(self.catch_up.poll_timeout()) => {}
                 () = clock::sleep_until(self.node.poll_timeout()) => {}
             }
@@ -532,7 +538,7 @@ impl Daemon {
                 Output::Listen(listeners) => self.lan.listen(listeners),
                 Output::Snoop(receivers) => self.snooper.follow(receivers),
                 Output::Frame(listener, frame) => self.send_frame(listener, &frame),
-                Output::AttachAgain(attachment) => self.attach_again(&attachment),
+                Output::AttachAgain(key) => self.reattach.add(key),
                 Output::Persist => {
                     let state = self.node.state().encode();
                     self.store.write(state, self.node.directory_to_save());
@@ -627,28 +633,12 @@ impl Daemon {
         }
     }
 
-    /// Re-attaches a container to update its default route, as `weft expose` does. This fails if
-    /// the router lacks the capability to enter network namespaces, as it does when it runs as a
-    /// service.
-    fn attach_again(&mut self, attachment: &Attachment) {
-        let opened = capabilities::with_namespace_access(|| attachment.again())
-            .map_err(anyhow::Error::from)
-            .and_then(|opened| Ok(opened?));
-        match opened {
-            Ok((request, descriptors)) => self.handle_call(IncomingCall {
-                request,
-                descriptors: Some(descriptors),
-                // No client waits for the reply.
-                reply: oneshot::channel().0,
-            }),
-            Err(error) => {
-                tracing::info!(
-                    netns = attachment.netns,
-                    %error,
-                    "cannot update a container's default route; run `weft expose`"
-                )
-            }
+    /// Starts the next batch of the containers that need a default route, if one is due.
+    fn attach_again(&mut self) {
+        for call in self.reattach.poll_batch(&self.node) {
+            self.handle_call(call);
         }
+        self.execute();
     }
 
     fn send_job(&self, job: Job) {

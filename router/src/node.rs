@@ -20,7 +20,8 @@
 //!
 //! Names and policies are then recomputed, and the results go to the reconciler and to the state
 //! file. After an API call or a kernel report, this host's desired state is computed and compared,
-//! so their handlers need not mark what they change. Gossip stays incremental.
+//! so their handlers need not mark what they change. Gossip stays incremental, and so does an
+//! attach: `Containers` marks what it changes.
 
 mod calls;
 mod config;
@@ -275,8 +276,10 @@ impl Node {
     /// Executes an API call. The reply is emitted as an [`Output::Reply`].
     pub fn handle_call(&mut self, id: CallId, request: Request, now: Instant) {
         // A call may allocate an address or admit a container, so it needs the effects of all
-        // earlier inputs.
-        self.reconcile();
+        // earlier inputs. A repeated attach does neither, so many of them share one pass.
+        if !self.local.containers.only_repeats(&request) {
+            self.reconcile();
+        }
         self.cancel_calls_undone_by(&request);
         if matches!(
             request,
@@ -298,7 +301,9 @@ impl Node {
     /// rejects it.
     fn attempt(&mut self, call: Call, now: Instant) {
         let attempt = self.execute(&call, now);
-        self.updates.compare_host();
+        if !matches!(call.request, Request::Attach(_) | Request::CniAdd(_)) {
+            self.updates.compare_host();
+        }
         match attempt {
             Ok(Success::Now(response)) => self.reply_now(call.id, Ok(response)),
             Ok(Success::Saved(response)) => self.reply(call.id, Ok(response), now),
@@ -374,8 +379,10 @@ impl Node {
                 .add_container(call, request, &mut self.peers, &mut self.outputs, now)?;
         // Send the container's anti-spoofing rules and policies now, so they are applied before its
         // link is created.
-        self.propagate_local_changes(now);
-        self.send_update();
+        if self.local.containers.has_changed() {
+            self.propagate_local_changes(now);
+            self.send_update();
+        }
         Ok(Success::PassedOn(Output::Connect(call.id, Box::new(link))))
     }
 
@@ -835,14 +842,16 @@ impl Node {
             policies.containers_changed();
             routes.inputs_changed();
         }
-        if changes.any || changes.serving {
+        if changes.any || changes.serving || changes.gateways {
             self.reporter.inputs_changed(now);
             vips.host_changed();
+        }
+        if changes.any || changes.serving {
             self.peers.network.announce(containers.announced(), now);
             names::publish(containers, &mut self.peers.network.mesh, now);
         }
 
-        if changes.any || ipam.must_save {
+        if changes.any || changes.gateways || ipam.must_save {
             self.durability.change();
         } else if ipam.may_save {
             self.durability.note(now);
@@ -852,9 +861,8 @@ impl Node {
         for attachment in &changes.ended {
             self.outputs.push_back(self.local.detached(attachment));
         }
-        for attachment in &changes.need_route {
-            self.outputs.push_back(self.local.attach_again(attachment));
-        }
+        self.outputs
+            .extend(changes.need_route.into_iter().map(Output::AttachAgain));
     }
 
     /// Gossips our record, holding back IPAM changes until they are on disk. Returns whether the

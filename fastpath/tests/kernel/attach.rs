@@ -372,6 +372,19 @@ fn a_container_announces_itself_at_once_and_again_after_a_second() {
 }
 
 #[test]
+fn a_repeated_attach_that_changes_no_address_is_not_announced() {
+    let host = host(&desired_state());
+    let container = Namespace::new();
+    // The runtime of an attach ends with it, so the announcement is not repeated.
+    attach(&host, &container, &link("c1", 1)).unwrap();
+    let mut tap = Tap::open(&host, "weft-io", Duration::from_millis(100));
+    attach(&host, &container, &link("c1", 1)).unwrap();
+    while let Some(frame) = tap.next() {
+        assert!(arp(frame).is_none());
+    }
+}
+
+#[test]
 fn the_port_is_a_hairpin_and_not_isolated() {
     let host = host(&desired_state());
     let container = Namespace::new();

@@ -443,6 +443,9 @@ impl Attach {
 }
 
 impl Attachment {
+    /// How many requests from [`Self::again`] to send at once. They share the router's work.
+    pub const BATCH: usize = 32;
+
     /// Opens the namespace and returns a request that re-attaches it unchanged, except that it adds
     /// a default route.
     ///

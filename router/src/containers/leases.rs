@@ -300,7 +300,7 @@ impl Containers {
         let stranded = self
             .connected()
             .filter(|one| one.has_lost_gateway && one.lacks_default_route());
-        self.changes.need_route = stranded.cloned().collect();
+        self.changes.need_route = stranded.map(|one| one.key.clone()).collect();
         true
     }
 

@@ -266,12 +266,7 @@ impl LocalHost {
             .containers
             .connected()
             .filter(|attachment| attachment.lacks_default_route());
-        outputs.extend(lacking.map(|attachment| self.attach_again(attachment)));
-    }
-
-    /// Returns the output that attaches a container again, which updates its default route.
-    pub(super) fn attach_again(&self, attachment: &Attachment) -> Output {
-        Output::AttachAgain(Box::new(attachment.shown(&self.settings)))
+        outputs.extend(lacking.map(|attachment| Output::AttachAgain(attachment.key.clone())));
     }
 
     /// Tells the allocator which addresses the records list. This precedes every retry of a call

@@ -9,6 +9,7 @@ use weft_fastpath::{ContainerLink, Listener, MacAddr, ProbeDatapath};
 use weft_gossip::PeerName;
 
 use crate::api::CallId;
+use crate::containers::attachments::LinkKey;
 use crate::containers::receivers::Receivers;
 use crate::peers::datapath::Size;
 use crate::policy::JournalWrite;
@@ -69,8 +70,9 @@ pub enum Output {
     /// Follow the multicast groups of these receivers, and report to
     /// [`super::Node::handle_groups`].
     Snoop(Receivers),
-    /// Reattach a container to give it a default route, provided that its namespace can be entered.
-    AttachAgain(Box<weft_api::Attachment>),
+    /// Reattach a container to give it a default route, provided that its namespace can be entered
+    /// and [`super::Node::lacking_default_route`] still returns it.
+    AttachAgain(LinkKey),
     /// Give the DNS server all named containers of one router, which may be this one.
     Names(PeerName, Vec<Arc<Named>>),
     /// Tell the DNS server whether frames reach the containers of a peer.

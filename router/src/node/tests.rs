@@ -563,6 +563,7 @@ fn attaching_again_answers_the_same_and_other_addresses_are_refused() {
     assert_eq!(bench.held("c1"), first);
 }
 
+mod default_routes;
 mod docker;
 mod full_record;
 mod host;

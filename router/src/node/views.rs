@@ -2,11 +2,12 @@
 
 use std::time::Instant;
 
-use weft_api::Status;
+use weft_api::{Attachment, Status};
 use weft_gossip::Target;
 use weft_ipam::Allocator;
 
 use super::{LocalHost, Node};
+use crate::containers::attachments::LinkKey;
 use crate::containers::index::NameIndex;
 use crate::reconcile::{DesiredKernel, Remotes};
 use crate::status::Overview;
@@ -41,6 +42,14 @@ impl Node {
             routes: self.local.routes.saved().clone(),
             used_prefixes: self.peers.network.leak_filter().filtered(),
         }
+    }
+
+    /// Returns a container for [`super::Output::AttachAgain`]; `None` if it has been detached, or
+    /// needs no default route any more.
+    #[must_use]
+    pub fn lacking_default_route(&self, key: &LinkKey) -> Option<Attachment> {
+        let attachment = self.local.containers.lacking_default_route(key)?;
+        Some(attachment.shown(&self.local.settings))
     }
 
     /// Returns the targets that this router dials.

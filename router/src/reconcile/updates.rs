@@ -200,7 +200,8 @@ impl UpdateTracker {
         self.is_host_due = true;
     }
 
-    /// Has the links and the firewall compared, unless a report only acknowledges an update.
+    /// Has the links and the firewall compared, unless a report only acknowledges an update or
+    /// an attach.
     pub(crate) fn handle_report(&mut self, report: &KernelReport) {
         if let KernelReport::Applied(status) = report
             && let Some(last) = &mut self.status
@@ -212,8 +213,11 @@ impl UpdateTracker {
         }
         if let KernelReport::Attached(..) = report {
             // The reconciler creates every link up, so a port that is down must be sent again.
-            self.host
+            let outdated = self
+                .host
                 .take_if(|host| host.links.ports.values().any(|port| !port.up));
+            self.is_host_due |= outdated.is_some();
+            return;
         }
         self.compare_host();
     }

@@ -12,7 +12,8 @@
 //!
 //! If one of the steps 3 to 5 fails, or the future is dropped, the new pair is deleted. A link that
 //! existed before is never deleted because of a failure, but the changes to its host veth are
-//! rolled back.
+//! rolled back. If it lacked nothing but routes, it is not announced again: every port of the
+//! bridge gets a copy of each gratuitous ARP.
 //!
 //! The container's end is configured through a netlink socket in the container's namespace. That
 //! needs no `setns`, so `CAP_NET_ADMIN` is enough. The exceptions are the sysctls `accept_ra=0`
@@ -143,19 +144,24 @@ impl Pair<'_> {
         let inside = Kernel::through(&netlink)?;
         let before = observe::pair(host.kernel, host.bridge, &self.host_veth).await?;
         let bridge_index = bridge_index(&before, host.bridge)?;
-        let created = !self.reuse_existing(&before, &inside).await?;
+        let existing = self.reuse_existing(&before, &inside).await?;
+        let created = existing.is_none();
         if created {
             self.create(bridge_index).await?;
         }
-        self.configure_inside(&inside, netlink, created).await?;
+        let is_known = self.configure_inside(&inside, netlink, existing).await?;
 
         let host_veth = &self.host_veth;
         let Some(port) = wait_until_forwarding(host.kernel, host_veth).await? else {
             let gone = io::Error::from_raw_os_error(libc::ENODEV);
             return Err(Error::kernel(host_veth, "look up", &gone));
         };
-        announce(&inside, self.link).await?;
-        tokio::spawn(announce_again(inside, self.link.clone()));
+        if is_known {
+            exempt_next_hops(&inside, self.link).await;
+        } else {
+            announce(&inside, self.link).await?;
+            tokio::spawn(announce_again(inside, self.link.clone()));
+        }
         tracing::debug!(
             host_veth,
             ifindex = port.header.index,
@@ -165,17 +171,21 @@ impl Pair<'_> {
         Ok(port)
     }
 
-    /// Reuses an existing veth pair to this container, and converges its host veth. Returns whether
-    /// a pair was reused. A pair that leads to another namespace is deleted, because it was left by
-    /// an earlier container with the same ID. Fails if a foreign interface has the name of the host
-    /// veth.
-    async fn reuse_existing(&mut self, before: &Observed, inside: &Kernel) -> Result<bool, Error> {
+    /// Reuses an existing veth pair to this container, and converges its host veth. Returns the
+    /// container's end of a reused pair. A pair that leads to another namespace is deleted, because
+    /// it was left by an earlier container with the same ID. Fails if a foreign interface has the
+    /// name of the host veth.
+    async fn reuse_existing(
+        &mut self,
+        before: &Observed,
+        inside: &Kernel,
+    ) -> Result<Option<LinkMessage>, Error> {
         let host = self.host;
         let link = self.link;
         let host_veth = &self.host_veth;
         // `near` is the host's end of the pair, and `far` the container's.
         let Some(near) = before.seen.get(host_veth) else {
-            return Ok(false);
+            return Ok(None);
         };
         let port = ContainerPort {
             mtu: link.mtu,
@@ -189,13 +199,9 @@ impl Pair<'_> {
         // Plan first: that fails for a foreign interface, which must not be deleted below.
         let changes = plan::refine(host_veth, &wanted, &before.actual)?;
 
-        let far = inside
-            .link(&link.ifname)
-            .await?
-            .filter(observe::is_veth)
-            .map(|far| observe::seen(&far));
+        let far = inside.link(&link.ifname).await?.filter(observe::is_veth);
         // An ifindex is unique only within its namespace, so each end must name the other.
-        let is_paired = far.is_some_and(|far| {
+        let is_paired = far.as_ref().map(observe::seen).is_some_and(|far| {
             near.namespace.is_some()
                 && far.namespace.is_some()
                 && near.below == Some(far.index)
@@ -204,13 +210,13 @@ impl Pair<'_> {
         if !is_paired {
             let link = host_veth.clone();
             apply(host.kernel, &Change::Delete { link }).await?;
-            return Ok(false);
+            return Ok(None);
         }
         for change in changes {
             apply(host.kernel, &change).await?;
             self.done.push(change);
         }
-        Ok(true)
+        Ok(far)
     }
 
     /// Creates the veth pair, and configures the host veth to match [`ContainerPort::link`].
@@ -284,14 +290,14 @@ impl Pair<'_> {
         near
     }
 
-    /// Configures the container's end of the veth pair in one netlink batch. `new` means that the
-    /// link was just created, so it has no old addresses to remove.
+    /// Configures the container's end of the veth pair in one netlink batch. `existing` is that
+    /// end, unless it was just created. Returns whether it was working with these addresses.
     async fn configure_inside(
         &self,
         inside: &Kernel,
         netlink: OwnedFd,
-        new: bool,
-    ) -> Result<(), Error> {
+        existing: Option<LinkMessage>,
+    ) -> Result<bool, Error> {
         let link = self.link;
         let name = link.ifname.as_str();
         let failed = |error: io::Error| Error::kernel(inner(name), "look up", &error);
@@ -307,9 +313,20 @@ impl Pair<'_> {
             tracing::debug!(id = link.id, %error, "cannot set the container's IPv6 sysctls");
         }
 
-        let settings = named(name)
-            .address(link.mac.octets().to_vec())
-            .mtu(link.mtu);
+        let mut found = BTreeSet::new();
+        if existing.is_some() {
+            found = marked(inside, index).await?;
+        }
+        let is_known = self.done.is_empty()
+            && link.addresses.iter().all(|net| found.contains(net))
+            && existing
+                .is_some_and(|far| mac_of(&far) == Some(link.mac) && observe::seen(&far).carrier);
+
+        let mut settings = named(name).mtu(link.mtu);
+        if !is_known {
+            // This sends gratuitous ARP even if the address stays the same.
+            settings = settings.address(link.mac.octets().to_vec());
+        }
         let settings = settings
             .append_extra_attribute(devconf(ARP_NOTIFY, 1))
             .build();
@@ -318,11 +335,7 @@ impl Pair<'_> {
             "set the MAC address and the MTU of",
             (NewLink(settings), 0),
         )];
-        let mut found = BTreeSet::new();
-        if !new {
-            found = marked(inside, index).await?;
-            steps.extend(old_address_steps(link, index, &found));
-        }
+        steps.extend(old_address_steps(link, index, &found));
         steps.extend(address_steps(link, index, &found));
         steps.extend([set_up(name), set_up("lo")]);
         // The kernel accepts routes only on an interface that is up.
@@ -331,7 +344,8 @@ impl Pair<'_> {
             .map_err(failed)?
             .execute(steps)
             .await
-            .map_err(apply::explain_address)
+            .map_err(apply::explain_address)?;
+        Ok(is_known)
     }
 
     /// Returns the changes made so far, and disables the rollback on drop. The caller must keep or
@@ -544,16 +558,20 @@ async fn announce(inside: &Kernel, link: &ContainerLink) -> Result<(), Error> {
     .await?;
     // The request has also flushed the neighbour entries of the interface, so ours must be created
     // after every announcement.
-    if let Err(error) = exempt_next_hops(inside, link).await {
-        tracing::debug!(id = link.id, %error, "the container's next hops count against gc_thresh3");
-    }
+    exempt_next_hops(inside, link).await;
     Ok(())
 }
 
 /// Creates the container's neighbour entries for its gateways and the DNS server. `NTF_EXT_LEARNED`
 /// exempts them from `gc_thresh3`, which all namespaces share. Unlike permanent entries, they still
 /// follow ARP and NDP.
-async fn exempt_next_hops(inside: &Kernel, link: &ContainerLink) -> Result<(), Error> {
+async fn exempt_next_hops(inside: &Kernel, link: &ContainerLink) {
+    if let Err(error) = add_next_hops(inside, link).await {
+        tracing::debug!(id = link.id, %error, "the container's next hops count against gc_thresh3");
+    }
+}
+
+async fn add_next_hops(inside: &Kernel, link: &ContainerLink) -> Result<(), Error> {
     let Some(interface) = inside.link(&link.ifname).await? else {
         return Ok(());
     };
