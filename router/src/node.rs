@@ -301,7 +301,11 @@ impl Node {
     /// rejects it.
     fn attempt(&mut self, call: Call, now: Instant) {
         let attempt = self.execute(&call, now);
-        if !matches!(call.request, Request::Attach(_) | Request::CniAdd(_)) {
+        // `Containers` marks what an attach changes, and `weft attach` also asks for the status.
+        if !matches!(
+            call.request,
+            Request::Attach(_) | Request::CniAdd(_) | Request::Status
+        ) {
             self.updates.compare_host();
         }
         match attempt {

@@ -345,11 +345,46 @@ impl Fastpath {
         }
 
         for (host_veth, error) in removal::many(&self.kernel, &attached).await {
+            attached.remove(&host_veth);
             if let Some(&port) = port_of.get(&host_veth) {
                 failed.insert(port.clone(), error);
             }
         }
+        for index in attached.into_values() {
+            self.discovery.forget(index);
+        }
         failed
+    }
+
+    /// Whether a notification about this interface needs no comparison of all interfaces, because
+    /// it is a container link that this router has deleted, or that works as `desired`. `inside` is
+    /// as for [`InterfaceDiscovery::scan`].
+    ///
+    /// # Errors
+    /// Fails if a netlink request fails or times out.
+    pub async fn is_as_expected(
+        &mut self,
+        index: u32,
+        desired: &Desired,
+        inside: bool,
+    ) -> Result<bool, Error> {
+        let message = self.kernel.link_at(index).await?;
+        let Some(name) = message.as_ref().and_then(observe::name_of) else {
+            return Ok(self.discovery.has_forgotten(index));
+        };
+        let observed = observe::pair(&self.kernel, &self.bridge, &name).await?;
+        let Some(link) = self.container_links(&observed).pop_first() else {
+            return Ok(false);
+        };
+        let (Some(port), Some(seen)) = (desired.ports.get(&link.port), observed.seen.get(&name))
+        else {
+            return Ok(false);
+        };
+        let wanted = port.link(&self.bridge, &link.port);
+        let is_working = link.carrier
+            && name == self.bridge.host_veth(&link.port)
+            && plan::refine(&name, &wanted, &observed.actual)?.is_empty();
+        Ok(is_working && self.discovery.accounts_for(*seen, inside).await)
     }
 
     /// Returns the name and ifindex of a container's host veth, if it exists and is ours. A veth in

@@ -6,6 +6,7 @@
 //! namespace alive.
 
 mod gateway;
+mod sole;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -23,6 +24,7 @@ use crate::link::io::observe::{self, Observed};
 use crate::names::{BridgeName, GATEWAY_BRIDGE, Role};
 use crate::vip::io::vip_mark;
 use gateway::GatewayPorts;
+use sole::SoleLinks;
 
 /// The index of `lo` in every namespace.
 const LOOPBACK: u32 = 1;
@@ -44,6 +46,7 @@ pub struct InterfaceDiscovery {
     /// namespace to the host.
     namespaces: BTreeSet<i32>,
     gateway: GatewayPorts,
+    sole: SoleLinks,
     /// Whether to scan again soon. The host gets no notification when an address is added inside a
     /// container.
     pub is_due: bool,
@@ -56,6 +59,7 @@ impl InterfaceDiscovery {
             kernel: Kernel::strict()?,
             namespaces: BTreeSet::new(),
             gateway: GatewayPorts::default(),
+            sole: SoleLinks::default(),
             is_due: false,
         })
     }
@@ -74,6 +78,11 @@ impl InterfaceDiscovery {
     /// Fails if the interfaces or addresses of the host cannot be dumped.
     pub async fn scan(&mut self, inside: bool) -> Result<SecondaryInterfaces, Error> {
         let host = observe::interfaces(&self.kernel).await?;
+        self.sole = SoleLinks {
+            linked: host.seen.values().filter_map(|one| one.namespace).collect(),
+            settling: std::mem::take(&mut self.sole.settling),
+            ..SoleLinks::default()
+        };
         let veths = self.host_veths_by_namespace(&host);
         self.namespaces = veths.keys().copied().collect();
 
@@ -116,8 +125,15 @@ impl InterfaceDiscovery {
                     }
                 }
             }
+            if let [only] = veths[..]
+                && others.is_empty()
+                && self.is_ours(&host, only)
+            {
+                self.sole.links.insert(host.seen[only].index, namespace);
+            }
             self.add_container(&mut found, &host, veths, &others);
         }
+        self.sole.has_looked_inside = inside;
         Ok(found)
     }
 

@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use rtnetlink::{LinkUnspec, LinkVeth, RouteMessageBuilder};
 use tokio::time::timeout;
-use weft_fastpath::Monitor;
+use weft_fastpath::{Desired, Fastpath, KernelNotification, Monitor};
 
 use crate::filter::run;
 use crate::world::{
-    Namespace, attach, desired_state, desired_with, fastpath, host, host_veth, link,
+    Namespace, attach, desired_state, desired_with, detach, fastpath, host, host_veth, link,
 };
 
 const SOON: Duration = Duration::from_secs(20);
@@ -122,6 +122,65 @@ fn a_burst_of_changes_is_reported_once() {
     });
 }
 
+/// Whether the pending notifications make the reconciler compare all interfaces.
+async fn needs_all(monitor: &mut Monitor, fastpath: &mut Fastpath, desired: &Desired) -> bool {
+    let mut needs_all = false;
+    for notification in monitor.pending().unwrap() {
+        needs_all |= notification == KernelNotification::Links;
+        if let KernelNotification::Link(index) = notification {
+            needs_all |= !fastpath.is_as_expected(index, desired, true).await.unwrap();
+        }
+    }
+    needs_all
+}
+
+#[test]
+fn only_a_plain_attach_or_detach_spares_the_comparison_of_all_interfaces() {
+    let host = host(&desired_state());
+    let (plain, routed) = (Namespace::new(), Namespace::new());
+    routed.run(|| {
+        run("ip", "link add other type bridge");
+        run("ip", "address add 192.0.2.1/24 dev other");
+    });
+    let mut desired = desired_with(&["c1", "c2", "c3"]);
+    let mut second = link("c3", 3);
+    second.ifname = "eth1".to_owned();
+    let id = weft_fastpath::PortId::new("c3", "eth1").unwrap();
+    let (_, port) = desired.ports.pop_last().unwrap();
+    desired.ports.insert(id, port);
+
+    host.block_on(|| async {
+        let mut monitor = Monitor::of_links().unwrap();
+        settle(&mut monitor).await;
+        let mut fastpath = fastpath();
+        for (link, namespace, is_plain) in [
+            (link("c1", 1), &plain, true),
+            (link("c2", 2), &routed, false),
+            (second, &plain, false),
+        ] {
+            fastpath.discovery.scan(true).await.unwrap();
+            let (netns, netlink) = (namespace.descriptor(), namespace.netlink());
+            weft_fastpath::attach(&mut fastpath, &link, netns, netlink)
+                .await
+                .unwrap();
+            let is_full = needs_all(&mut monitor, &mut fastpath, &desired).await;
+            assert_eq!(is_full, !is_plain, "{}", link.id);
+            if is_plain {
+                run("ip", &format!("link set {} mtu 1300", host_veth("c1")));
+                assert!(needs_all(&mut monitor, &mut fastpath, &desired).await);
+                detach(&mut fastpath, "c1").await;
+                assert!(!needs_all(&mut monitor, &mut fastpath, &desired).await);
+
+                let netlink = namespace.netlink();
+                weft_fastpath::attach(&mut fastpath, &link, netns, netlink)
+                    .await
+                    .unwrap();
+                assert!(!needs_all(&mut monitor, &mut fastpath, &desired).await);
+            }
+        }
+    });
+}
+
 #[test]
 fn a_socket_overrun_is_reported_as_a_change() {
     let host = host(&desired_state());
@@ -137,7 +196,7 @@ fn a_socket_overrun_is_reported_as_a_change() {
             .await
             .expect("a notification")
             .unwrap();
-        assert!(notifications.contains(&weft_fastpath::KernelNotification::Lost));
+        assert!(notifications.contains(&KernelNotification::Lost));
         assert!(
             timeout(QUIET, monitor.changed()).await.is_err(),
             "all of it at once"

@@ -141,6 +141,11 @@ pub struct Changed {
     pub other_firewalls: bool,
     /// Whether all interfaces and addresses must be compared with the kernel.
     pub links: bool,
+    /// The indexes of the interfaces that the kernel has reported a change of. Unless an attach or
+    /// a detach explains each of them, all must be compared.
+    pub interfaces: BTreeSet<u32>,
+    /// Whether the applied policies have changed.
+    pub policies: bool,
     /// Whether all FDB and neighbour entries must be compared with the kernel. The cost grows with
     /// the cluster.
     pub entries: bool,
@@ -242,7 +247,8 @@ impl DesiredKernel {
         }
 
         changed.tables |= before.rules != after.rules || before.enforcement != after.enforcement;
-        changed.tables |= before.policy_hash != after.policy_hash;
+        changed.policies |= before.policy_hash != after.policy_hash;
+        changed.tables |= changed.policies;
         changed.vips |= before.rules.vips != after.rules.vips;
         changed.vips |= before.rules.subnets.announcers != after.rules.subnets.announcers;
         changed.vips |= before.rules.subnets.routes != after.rules.subnets.routes;
@@ -286,6 +292,7 @@ impl DesiredKernel {
     pub fn handle_notification(&self, notification: KernelNotification, changed: &mut Changed) {
         match notification {
             KernelNotification::Links => changed.links = true,
+            KernelNotification::Link(index) => _ = changed.interfaces.insert(index),
             KernelNotification::Firewall => {
                 changed.tables = true;
                 changed.other_firewalls = true;

@@ -11,7 +11,9 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use netlink_packet_core::{NetlinkBuffer, NetlinkMessage, NetlinkPayload};
+use netlink_packet_core::{
+    NLA_HEADER_SIZE, NetlinkBuffer, NetlinkMessage, NetlinkPayload, NlasIterator,
+};
 use netlink_packet_route::neighbour::{NeighbourAttribute, NeighbourMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
@@ -40,6 +42,11 @@ const RECEIVE_BUFFER: usize = 1 << 20;
 /// `NFNL_SUBSYS_NFTABLES`).
 const TABLE_DELETED: u16 = 0x0a02;
 
+/// From `linux/if_link.h`, `linux/rtnetlink.h` and `linux/netconf.h`.
+const IFLA_EVENT_FEATURES: u32 = 2;
+const RTM_DELNETCONF: u16 = 81;
+const NETCONFA_IFINDEX: u16 = 1;
+
 /// The rtnetlink multicast groups that the monitor joins.
 const ROUTE_GROUPS: [u32; 10] = [
     libc::RTNLGRP_LINK,
@@ -57,8 +64,10 @@ const ROUTE_GROUPS: [u32; 10] = [
 /// A notification that kernel state has changed, whether by Weft or by another program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum KernelNotification {
-    /// An interface, or one of its addresses or settings, has changed.
+    /// An address, or a setting for all interfaces, has changed.
     Links,
+    /// The interface with this index, or one of its settings, has changed.
+    Link(u32),
     /// An nftables table has changed.
     Firewall,
     /// A route to this destination was added or removed.
@@ -224,10 +233,17 @@ fn deletes_table(mut datagram: &[u8]) -> bool {
 
 /// Classifies an rtnetlink notification. It is parsed only if its type alone does not decide.
 fn read_route_message(bytes: &[u8]) -> Option<KernelNotification> {
-    match NetlinkBuffer::new_checked(bytes).map(|buffer| buffer.message_type()) {
-        Ok(libc::RTM_NEWRULE | libc::RTM_DELRULE) => return Some(KernelNotification::RoutingRule),
-        Ok(libc::RTM_NEWROUTE | libc::RTM_DELROUTE | libc::RTM_DELNEIGH | libc::RTM_NEWADDR) => {}
-        Ok(_) | Err(_) => return Some(KernelNotification::Links),
+    let Ok(raw) = NetlinkBuffer::new_checked(bytes) else {
+        return Some(KernelNotification::Links);
+    };
+    match raw.message_type() {
+        libc::RTM_NEWRULE | libc::RTM_DELRULE => return Some(KernelNotification::RoutingRule),
+        libc::RTM_NEWROUTE | libc::RTM_DELROUTE | libc::RTM_DELNEIGH | libc::RTM_NEWADDR => {}
+        libc::RTM_NEWLINK if is_feature_change_of_bridge(raw.payload()) => return None,
+        kind => {
+            let index = interface_of(kind, raw.payload());
+            return Some(index.map_or(KernelNotification::Links, KernelNotification::Link));
+        }
     }
     let NetlinkPayload::InnerMessage(message) = NetlinkMessage::deserialize(bytes).ok()?.payload
     else {
@@ -244,6 +260,41 @@ fn read_route_message(bytes: &[u8]) -> Option<KernelNotification> {
         RouteNetlinkMessage::DelNeighbour(entry) => removed(&entry),
         _ => None,
     }
+}
+
+/// Whether a link message only reports that a bridge has recomputed its offloads, as it does for
+/// each port that comes or goes.
+fn is_feature_change_of_bridge(payload: &[u8]) -> bool {
+    let attributes = payload
+        .get(size_of::<libc::ifinfomsg>()..)
+        .unwrap_or_default();
+    attribute(attributes, libc::IFLA_EVENT) == Some(&IFLA_EVENT_FEATURES.to_ne_bytes())
+        && attribute(attributes, libc::IFLA_LINKINFO)
+            .and_then(|info| attribute(info, libc::IFLA_INFO_KIND))
+            == Some(b"bridge\0")
+}
+
+/// Returns the value of a netlink attribute.
+fn attribute(attributes: &[u8], kind: u16) -> Option<&[u8]> {
+    let mut all = NlasIterator::new(attributes).map_while(Result::ok);
+    let found = all.find(|one| one.kind() == kind)?;
+    let length = found.length().into();
+    found.into_inner().get(NLA_HEADER_SIZE..length)
+}
+
+/// Returns the index of the one interface that a link or netconf message is about.
+fn interface_of(kind: u16, payload: &[u8]) -> Option<u32> {
+    // Both `struct ifinfomsg` and the padded `struct netconfmsg` have the family in 4 bytes.
+    let rest = payload.get(4..)?;
+    let index = match kind {
+        libc::RTM_NEWLINK | libc::RTM_DELLINK => *rest.first_chunk()?,
+        libc::RTM_NEWNETCONF | RTM_DELNETCONF => {
+            *attribute(rest, NETCONFA_IFINDEX)?.first_chunk()?
+        }
+        _ => return None,
+    };
+    // The sysctls `all` and `default` have negative indexes.
+    i32::from_ne_bytes(index).try_into().ok()
 }
 
 /// Classifies the removal of an FDB or neighbour entry; `None` for a neighbour that is not ours.

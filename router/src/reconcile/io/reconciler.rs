@@ -35,8 +35,8 @@ use crate::api::CallId;
 use crate::reconcile::{
     Changed, DesiredKernel, Inspection, KernelReport, KernelStatus, KernelUpdate,
 };
-use apply::apply;
 pub use apply::apply_first;
+use apply::{apply, check_interfaces};
 use drops::Drops;
 use entries::{EntryUpkeep, Step};
 use monitors::{Monitors, Wakeup};
@@ -114,6 +114,7 @@ pub fn spawn(
         },
         entries: EntryUpkeep::new(),
         firewall_revision: None,
+        is_forward_due: false,
         status,
         listening,
         monitors: Monitors::new(firewalls),
@@ -148,6 +149,9 @@ struct Reconciler {
     /// The last value of `Firewall::foreign_revision`, which changes when another process writes to
     /// nftables. With `None`, the next notification counts as such a write.
     firewall_revision: Option<u32>,
+    /// Whether the notification of our own transaction must trigger a check of the FORWARD chains
+    /// of other firewalls.
+    is_forward_due: bool,
     drops: Drops,
     /// When the FDB entries that an earlier run left for unknown peers expire.
     inherited_until: Instant,
@@ -192,13 +196,10 @@ impl Reconciler {
 
     /// Applies the changed parts of the desired state, and reports the result.
     async fn apply_changes(&mut self, mut status: KernelStatus) {
-        let changed = std::mem::take(&mut self.changed);
-        if (changed.tables || changed.links) && !changed.other_firewalls {
-            // New rules may need new accept rules in the FORWARD chains of other firewalls.
-            // Forgetting the revision makes the notification of our own transaction trigger a check
-            // of those chains.
-            self.firewall_revision = None;
-        }
+        let mut changed = std::mem::take(&mut self.changed);
+        check_interfaces(&mut self.fastpath, &self.desired, &mut changed).await;
+        // New rules may need new accept rules in the FORWARD chains of other firewalls.
+        self.is_forward_due |= (changed.tables || changed.links) && !changed.other_firewalls;
         let may_differ = apply(&mut self.fastpath, &self.desired, &changed, &mut status).await;
         self.entries
             .dump_if(may_differ, &self.fastpath, &mut status.problems)
@@ -345,6 +346,7 @@ impl Reconciler {
                 }
             }
             Wakeup::Nftables => {
+                self.changed.other_firewalls |= std::mem::take(&mut self.is_forward_due);
                 // Our own transactions cause notifications too, but leave this revision as it is.
                 let before = self.firewall_revision;
                 self.firewall_revision = self.fastpath.firewall.foreign_revision();

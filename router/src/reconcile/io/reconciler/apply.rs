@@ -297,12 +297,12 @@ async fn discover_interfaces(
     changed: &Changed,
     status: &mut KernelStatus,
 ) {
-    let has_rules = desired.local.enforcement.has_tables()
-        || desired.local.rules.vips.has_ingress_or_egress()
-        || !desired.local.rules.subnets.routes.is_empty();
-    let needs_addresses = has_rules || fastpath.firewall.conntrack_limits().is_some();
+    let needs_addresses = needs_inner_addresses(fastpath, desired);
     let discovery = &mut fastpath.discovery;
     // Each poll sets `changed.settings`.
+    if changed.settings {
+        discovery.watch_new_containers().await;
+    }
     let is_repeat = !changed.links && changed.settings && discovery.is_due;
     if is_repeat {
         discovery.is_due = false;
@@ -315,7 +315,33 @@ async fn discover_interfaces(
             }
         }
     }
-    discovery.is_due |= needs_addresses && (changed.links || changed.tables);
+    let is_outdated = changed.links || changed.policies || !discovery.has_looked_inside();
+    discovery.is_due |= needs_addresses && is_outdated;
+}
+
+/// Whether anything depends on the addresses of the containers' non-Weft interfaces.
+fn needs_inner_addresses(fastpath: &Fastpath, desired: &DesiredKernel) -> bool {
+    desired.local.enforcement.has_tables()
+        || desired.local.rules.vips.has_ingress_or_egress()
+        || !desired.local.rules.subnets.routes.is_empty()
+        || fastpath.firewall.conntrack_limits().is_some()
+}
+
+/// Asks for a comparison of all interfaces, unless the changed ones are container links that have
+/// just been attached or detached. That comparison costs in proportion to the host.
+pub(super) async fn check_interfaces(
+    fastpath: &mut Fastpath,
+    desired: &DesiredKernel,
+    changed: &mut Changed,
+) {
+    let inside = needs_inner_addresses(fastpath, desired);
+    for index in std::mem::take(&mut changed.interfaces) {
+        if changed.links {
+            return;
+        }
+        let expected = fastpath.is_as_expected(index, &desired.local.links, inside);
+        changed.links = !expected.await.unwrap_or(false);
+    }
 }
 
 /// Writes or removes the native routing rules. Native routing requires VXLAN for the packets that
