@@ -531,6 +531,12 @@ impl PolicyEngine {
         self.changed = true;
     }
 
+    /// Whether the kernel has rules that follow what the peers gossip. The policies of Kubernetes
+    /// do not come from the peers.
+    pub(crate) fn depends_on_peers(&self) -> bool {
+        !self.has_kubernetes() && (!self.is_empty() || self.has_networks() || self.may_inherit)
+    }
+
     /// Whether the kernel may still keep the previous run's rules.
     pub(crate) fn may_inherit(&self) -> bool {
         self.may_inherit

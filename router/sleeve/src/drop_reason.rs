@@ -29,6 +29,6 @@ pub enum DropReason {
     QueueFull,
     /// Writing the frame to the capture interface failed.
     InjectFailed,
-    /// The frame is from a peer that has just returned, and may know newer policies.
+    /// The frame is from or to a peer that has just returned, and may know newer policies.
     PolicyPending,
 }

@@ -1,8 +1,9 @@
-//! Holds back the frames of a peer that this router has been apart from, until the kernel has what
-//! that peer knows.
+//! Holds back the frames from and to a peer that this router has been apart from, until the kernel
+//! has what that peer knows.
 //!
-//! A policy may have been replaced while this router was stopped or cut off. Sleeve is back sooner
-//! than gossip, and the kernel would judge the first frames by the old policy.
+//! While this router was stopped or cut off, a policy may have been replaced, or an address may
+//! have passed to another container. Sleeve is back sooner than gossip, and the kernel would judge
+//! the first frames by the old rules.
 //!
 //! ```text
 //!            frames or gossip           gossip has             the kernel has
@@ -12,7 +13,8 @@
 //! ```
 //!
 //! A peer is `Away` at first, and whenever neither frames nor gossip reach it. Without applied
-//! policies, no peer is held. Fastpath does not pass the router, so it cannot be held.
+//! policies or private networks, no peer is held. Fastpath does not pass the router, so it cannot
+//! be held.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -48,7 +50,7 @@ pub(super) struct HeldPeers {
     returning: BTreeMap<PeerName, Return>,
     /// The number of anti-entropy exchanges at the last [`Self::advance`].
     exchanges: u64,
-    /// Whether there are policies to protect.
+    /// Whether there are rules that the peers could outdate.
     is_needed: bool,
     commands: Vec<Command>,
 }
@@ -70,8 +72,7 @@ impl HeldPeers {
         policies: &PolicyEngine,
         now: Instant,
     ) {
-        // The policies of Kubernetes do not come from the peers.
-        let is_needed = !policies.is_empty() && !policies.has_kubernetes();
+        let is_needed = policies.depends_on_peers();
         if self.is_needed != is_needed {
             self.is_needed = is_needed;
             let peers = self.away.iter().chain(self.returning.keys());

@@ -202,6 +202,41 @@ fn a_restarted_router_admits_nothing_by_a_policy_that_was_replaced_meanwhile() -
     })
 }
 
+#[test]
+fn a_restarted_router_sends_nothing_by_a_policy_that_was_replaced_meanwhile() -> Result<()> {
+    scenario(|fabric| {
+        let mut hosts = fabric.hosts(2)?;
+        hosts.iter_mut().for_each(|host| host.set_secret("sleeve"));
+        host::mesh(&mut hosts, &[])?;
+        let db = named(fabric, &hosts[0], "db")?;
+        let client = named(fabric, &hosts[1], "client")?;
+        let open = named(fabric, &hosts[1], "open")?;
+        let confine = |host: &Host, name: &str| {
+            let policy = serde_json::json!({
+                "apiVersion": "networking.k8s.io/v1",
+                "kind": "NetworkPolicy",
+                "metadata": {"name": "only"},
+                "spec": {"podSelector": {"matchLabels": {"name": name}}, "policyTypes": ["Egress"]},
+            });
+            apply(fabric, host, &policy.to_string())
+        };
+        for _ in 0..3 {
+            confine(&hosts[0], "web")?;
+            wait_reaches(client.netns(), db.address(), SOON)?;
+            hosts[1].terminate()?;
+            confine(&hosts[0], "client")?;
+
+            let stream = Stream::start(&client, &db, Duration::from_millis(1))?;
+            hosts[1].launch(&[])?;
+            wait_reaches(open.netns(), db.address(), SOON)?;
+            let log = stream.finish()?;
+            let escaped = log.sent() - log.lost();
+            ensure!(escaped == 0, "{escaped} datagrams have passed");
+        }
+        Ok(())
+    })
+}
+
 /// The state of a crash between the two transactions that create the policy tables.
 #[test]
 fn a_restarted_candidate_keeps_no_policy_table_that_lacks_its_base_chains() -> Result<()> {

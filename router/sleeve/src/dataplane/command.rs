@@ -95,8 +95,8 @@ pub enum Command {
         /// The groups that the peer wants; `None` for all.
         groups: Option<BTreeSet<IpAddr>>,
     },
-    /// Starts or stops dropping the frames that arrive from a peer. Its heartbeats still pass, and
-    /// so do the frames to it.
+    /// Starts or stops dropping the frames from and to a peer. Its heartbeats still pass, and so
+    /// does what this router relays for it.
     Hold {
         /// The peer.
         peer: PeerName,

@@ -172,6 +172,13 @@ impl Dataplane {
         peer: PeerName,
         frame: Frame<'_>,
     ) -> Result<(), DropReason> {
+        // A peer that is still away has no path, which is the better reason.
+        if self.held.contains(&peer)
+            && let Some(session) = self.sessions.get(&peer)
+            && session.paths.used().is_some()
+        {
+            return Err(DropReason::PolicyPending);
+        }
         // Usually no link is shaped, and this check saves the lookups of the next hop.
         if self.links.shapers.iter().any(Shaper::is_active) || !self.links.downlinks.is_empty() {
             let hop = self.first_hop(peer);

@@ -46,10 +46,10 @@ fn the_frames_of_a_held_peer_are_dropped_until_it_is_released() {
         net.capture(1, &frame(mac(1), mac(0), 60, 2));
         net.run(MILLI);
         assert_eq!(net.frames(1).len(), arrived);
-        assert_eq!(net.frames(0).len(), arrived + 1);
+        assert_eq!(net.frames(0).len(), arrived);
     }
     let drops = net.nodes[1].data.counters().drops;
-    assert_eq!(drops, [(DropReason::PolicyPending, 1)].into());
+    assert_eq!(drops, [(DropReason::PolicyPending, 2)].into());
 }
 
 #[test]
