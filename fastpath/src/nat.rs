@@ -86,7 +86,8 @@ impl Nat {
     }
 
     fn translations(&self) -> impl Iterator<Item = Translation> {
-        self.containers.values().flat_map(NatTarget::translations)
+        let publishing = self.containers.values().filter(|one| !one.ports.is_empty());
+        publishing.flat_map(NatTarget::translations)
     }
 }
 

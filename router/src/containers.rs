@@ -557,6 +557,10 @@ impl Containers {
         attachment: &Attachment,
         others: &SecondaryInterfaces,
     ) -> Option<(String, SpoofCheck)> {
+        // Usually no container has another interface, and the veth's name need not be computed.
+        if others.containers.is_empty() {
+            return None;
+        }
         let (port, mac) = others.gateway_port(&attachment.key.host_veth(&self.settings)?)?;
         let addresses = &port.addresses | &self.all_addresses(attachment);
         Some((port.host_veth.clone(), SpoofCheck { mac, addresses }))

@@ -20,7 +20,7 @@ const WIDTH: u8 = 128;
 pub struct Elements {
     /// The bitmaps by their first address. Empty ones are removed, so equal sets compare equal.
     addresses: Arc<BTreeMap<IpAddr, u128>>,
-    others: BTreeSet<Element>,
+    others: Arc<BTreeSet<Element>>,
 }
 
 impl Elements {
@@ -30,14 +30,14 @@ impl Elements {
             let (first, bit) = locate(address);
             *Arc::make_mut(&mut self.addresses).entry(first).or_default() |= bit;
         } else {
-            self.others.insert(element);
+            Arc::make_mut(&mut self.others).insert(element);
         }
     }
 
     /// Removes an element, if the set has it.
     pub fn remove(&mut self, element: &Element) {
         let Element::Address(address) = element else {
-            self.others.remove(element);
+            Arc::make_mut(&mut self.others).remove(element);
             return;
         };
         let (first, bit) = locate(*address);
@@ -86,7 +86,7 @@ impl Elements {
         let addresses = bitmaps.filter(|(_, bitmap)| *bitmap != 0).collect();
         Self {
             addresses: Arc::new(addresses),
-            others: &self.others - &other.others,
+            others: Arc::new(&*self.others - &*other.others),
         }
     }
 
@@ -141,7 +141,16 @@ impl Extend<Element> for Elements {
 impl FromIterator<Element> for Elements {
     fn from_iter<I: IntoIterator<Item = Element>>(elements: I) -> Self {
         let mut all = Self::default();
-        all.extend(elements);
+        let mut others = Vec::new();
+        for element in elements {
+            if let Element::Address(_) = element {
+                all.insert(element);
+            } else {
+                others.push(element);
+            }
+        }
+        // They mostly come in order, and then take one comparison each.
+        all.others = Arc::new(BTreeSet::from_iter(others));
         all
     }
 }

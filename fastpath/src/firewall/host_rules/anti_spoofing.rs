@@ -196,20 +196,20 @@ pub(super) fn chains_without_dhcp_filter() -> BTreeMap<String, Chain> {
 
 /// Returns the sets of checked ports and their allowed addresses.
 pub(super) fn sets(spoof_checks: &BTreeMap<String, SpoofCheck>) -> BTreeMap<String, Set> {
-    let mut ports = Elements::default();
-    let mut pinned = Elements::default();
-    let mut macs = Elements::default();
-    let mut addresses4 = Elements::default();
-    let mut addresses6 = Elements::default();
+    let mut ports = Vec::new();
+    let mut pinned = Vec::new();
+    let mut macs = Vec::new();
+    let mut addresses4 = Vec::new();
+    let mut addresses6 = Vec::new();
     for (port, check) in spoof_checks {
         let is_interface_name = (1..=NAME_LIMIT).contains(&port.len()) && !port.contains('\0');
         if !is_interface_name {
             continue;
         }
         let mac = check.mac.octets();
-        ports.insert(Element::Interface(port.clone()));
-        pinned.insert(Element::Mac(mac));
-        macs.insert(Element::InterfaceMac(port.clone(), mac));
+        ports.push(Element::Interface(port.clone()));
+        pinned.push(Element::Mac(mac));
+        macs.push(Element::InterfaceMac(port.clone(), mac));
 
         // A port with the MAC address of a VXLAN device gets no IP address, so that its frames
         // never match the `shortcuts`.
@@ -220,15 +220,15 @@ pub(super) fn sets(spoof_checks: &BTreeMap<String, SpoofCheck>) -> BTreeMap<Stri
         for address in assigned.chain([check.mac.link_local().into()]) {
             match address {
                 IpAddr::V4(ipv4) => {
-                    addresses4.insert(Element::InterfaceMacIpv4(port.clone(), mac, ipv4))
+                    addresses4.push(Element::InterfaceMacIpv4(port.clone(), mac, ipv4))
                 }
-                IpAddr::V6(_) => {
-                    addresses6.insert(Element::InterfaceAddress(port.clone(), address))
-                }
+                IpAddr::V6(_) => addresses6.push(Element::InterfaceAddress(port.clone(), address)),
             }
         }
     }
 
+    let [ports, pinned, macs, addresses4, addresses6] =
+        [ports, pinned, macs, addresses4, addresses6].map(Elements::from_iter);
     let sets = [
         (PORTS, Key::Interface, ports),
         (PINNED, Key::Mac, pinned),

@@ -29,15 +29,16 @@ pub(super) struct Endpoints {
 
 impl Endpoints {
     /// Adds (true) and removes learned addresses; a complete list also removes all others. Returns
-    /// whether any changed.
+    /// whether that changes what is announced, which it does not for an attached container.
     pub(super) fn learn(&mut self, macs: &BTreeMap<MacAddr, bool>, is_complete: bool) -> bool {
-        let before = self.learned.len();
-        self.learned
-            .retain(|mac| macs.get(mac).copied().unwrap_or(!is_complete));
-        let mut has_changed = self.learned.len() < before;
+        let is_gone = |mac: &MacAddr| !macs.get(mac).copied().unwrap_or(!is_complete);
+        let mut has_changed = false;
+        for mac in self.learned.extract_if(.., is_gone) {
+            has_changed |= !self.attached.contains_key(&mac);
+        }
         for (mac, is_present) in macs {
             if *is_present && self.learned.len() < LEARNED_LIMIT {
-                has_changed |= self.learned.insert(*mac);
+                has_changed |= self.learned.insert(*mac) && !self.attached.contains_key(mac);
             }
         }
         has_changed
