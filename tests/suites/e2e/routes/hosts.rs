@@ -6,6 +6,7 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use weft_api::{Client, Request};
@@ -272,8 +273,13 @@ fn a_program_that_insists_on_the_first_rule_is_reported_and_the_command_helps() 
                 east.netns()
                     .ip(&format!("rule del priority {priority} table 51820"))?;
             }
+            // A busy router also has the problem for a moment, before it moves its rules.
             let problem = find(east, Code::RouteDiverted)?;
-            Ok(problem.is_some_and(|one| one.subject == WEST))
+            if problem.is_none_or(|one| one.subject != WEST) {
+                return Ok(false);
+            }
+            deadline::pause(Duration::from_secs(2));
+            Ok(!east.netns().ip("route get 10.99.1.200")?.contains("weft"))
         })?;
         follow_remedy(east, Code::RouteDiverted)?;
         sites.approve()
