@@ -31,7 +31,7 @@
 //!   ether type != ip ether type != ip6 ether type != arp iifname @private counter drop
 //!   oifname != "wv<bridge>*" accept
 //!   ip daddr @groups-4 ip saddr vmap @senders-4
-//!   ip daddr @groups-4 ip saddr @private-4 drop
+//!   ip saddr @private-4 ip daddr != @overlay-4 drop     # a group, or an address on another link
 //!   oifname != @private accept
 //!   ether type arp accept
 //!   ip saddr @hosts-4 accept
@@ -219,6 +219,7 @@ impl Layout {
         let hosts = networks.cluster.hosts.iter().filter(|_| self.has_packets());
         for ip in IpVersion::ALL {
             table.add_set(ip.name(GROUPS), intervals(&groups, ip));
+            table.add_set(ip.name(OVERLAY), intervals(&networks.cluster.overlay(), ip));
             table.add_set(ip.name(HOSTS), Set::addresses(ip, hosts.clone()));
             table.add_set(ip.name(PRIVATE), Set::addresses(ip, []));
             table.add_set(ip.name(SENDERS), Set::chains(ip.key(), Elements::default()));
@@ -367,15 +368,17 @@ fn frame_rules(bridge: &BridgeName) -> Vec<Rule> {
             .accept(),
     ];
     for (ip, ether_type) in versions {
-        let to_group = |comment| {
-            Rule::new(comment)
+        rules.extend([
+            Rule::new("within a network")
                 .ether_type(ether_type)
                 .in_set(ip.destination(), &ip.name(GROUPS))
-        };
-        rules.extend([
-            to_group("within a network").vmap(ip.source(), &ip.name(SENDERS)),
-            to_group("from a private network")
+                .vmap(ip.source(), &ip.name(SENDERS)),
+            // The `inet` table takes any other address for an external one, but a container also
+            // accepts those of its other interfaces.
+            Rule::new("from a private network")
+                .ether_type(ether_type)
                 .in_set(ip.source(), &ip.name(PRIVATE))
+                .ip_daddr_not_in(ip, &ip.name(OVERLAY))
                 .drop(),
         ]);
     }

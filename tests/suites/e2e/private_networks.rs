@@ -3,7 +3,7 @@
 
 mod generated;
 
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -151,6 +151,33 @@ fn a_policy_only_narrows_a_network_and_trusts_no_label_of_an_image() -> Result<(
         for interface in [&tool, &front] {
             deadline::until_true("both connect", SOON, || connects(interface, server))?;
         }
+        Ok(())
+    })
+}
+
+#[test]
+fn a_private_container_reaches_no_other_address_of_a_shared_one() -> Result<()> {
+    scenario(|fabric| {
+        let mut hosts = fabric.hosts(1)?;
+        host::mesh(&mut hosts, &[])?;
+        let sandbox = start(fabric, &hosts[0], "sandbox", private("jail"))?;
+        let neighbour = start(fabric, &hosts[0], "neighbour", Registration::default())?;
+        let shared = start(fabric, &hosts[0], "shared", Registration::default())?;
+        shared.netns().ip("address add 172.30.0.2/32 dev lo")?;
+        let server = shared.netns().run(|| Ok(UdpSocket::bind("0.0.0.0:53")?))?;
+        server.set_read_timeout(Some(SOON))?;
+        wait_verdict(&hosts[0], "sandbox", "shared", "denied")?;
+        // This is answered once the kernel has all earlier changes.
+        hosts[0].expect(&["expose"])?;
+
+        for client in [&sandbox, &neighbour] {
+            let netns = client.netns();
+            wait_reaches(hosts[0].netns(), client.address(), SOON)?;
+            netns.ip(&format!("route add 172.30.0.2 via {}", shared.address()))?;
+            netns.run(|| Ok(UdpSocket::bind("0.0.0.0:0")?.send_to(b"?", "172.30.0.2:53")?))?;
+        }
+        let (_, first) = server.recv_from(&mut [0])?;
+        ensure!(first.ip() == neighbour.address(), "{first} got through");
         Ok(())
     })
 }
