@@ -558,10 +558,8 @@ impl PolicyEngine {
             self.enforcement.clone()
         } else if !self.enforcement.is_empty() || may_lack_backends {
             Arc::new(Enforcement::inherited())
-        } else if self.applied.is_empty() {
-            Arc::new(Enforcement::clone(&self.enforcement).with_inherited_frames())
         } else {
-            self.enforcement.clone()
+            Arc::new(Enforcement::clone(&self.enforcement).with_inherited_frames())
         }
     }
 

@@ -112,8 +112,8 @@ impl Scope<'_> {
         (!is_protected(suffix) && directory.has_namespace(suffix)).then_some(suffix)
     }
 
-    /// Looks in the client's namespace, then on each of its networks, and last among the containers without
-    /// a namespace.
+    /// Looks in the client's namespace, then on each of its networks, and last among the containers
+    /// without a namespace.
     fn short<'d>(self, name: &str, directory: &'d impl Directory) -> Option<Vec<&'d Named>> {
         let in_namespace = |holder: &Named| {
             if self.namespace.is_none() || holder.namespace() != self.namespace {

@@ -368,6 +368,9 @@ impl Calls<'_> {
         // A container must not start on a private network before the kernel keeps it there.
         let is_starting = |one: &Attachment| one.key.id == id && one.awaits_docker();
         if registration.is_private && containers.iter().any(is_starting) {
+            if self.local.policies.may_inherit() {
+                return Err(Failure::not_synced());
+            }
             return Ok(Success::Applied(Pending::Network));
         }
         // The plugin repeats a registration that a crash has lost, so the reply need not wait for

@@ -85,9 +85,10 @@ impl NetworkTracker {
         moves
     }
 
-    /// Whether a container was on a private network, whose name was lost with the state.
+    /// Whether a container was on a private network, whose name was lost: with the state, or in a
+    /// crash before it was saved.
     pub(super) fn has_lost_network(&self, container: &LocalContainer) -> bool {
-        matches!(container.identity, Identification::Lost { .. })
+        (container.is_docker || matches!(container.identity, Identification::Lost { .. }))
             && container.membership.is_none()
             && !container.addresses.is_disjoint(&self.formerly_private)
     }
@@ -124,6 +125,9 @@ impl NetworkTracker {
                 members.remove(address);
                 members.extend(member.clone().map(|member| (*address, member)));
             }
+            // Docker names a network before the container starts. Until then it counts for none, or
+            // every start would write the private addresses of the cluster and remove them again.
+            let is_joining = member.is_none() && container.identity == Identification::Pending;
             let private = member.filter(|member| member.is_private);
             match container.host_veth.clone().zip(private) {
                 Some((host_veth, membership)) => {
@@ -133,7 +137,7 @@ impl NetworkTracker {
                     };
                     all.private.insert(host_veth, port);
                 }
-                None => all.has_shared = true,
+                None => all.has_shared |= !is_joining,
             }
         }
         all

@@ -188,13 +188,12 @@ impl Admission<'_> {
         is_pod: bool,
     ) -> Result<Identified<'a>, Wait> {
         let mut membership = container.membership.iter();
-        let is_private = membership.any(|member| member.is_private);
+        let has_lost_network = self.networks.has_lost_network(container);
+        let is_private = has_lost_network || membership.any(|member| member.is_private);
         match container.identity {
             Identification::Pending if self.has_policies || self.has_egress => Err(Wait::Docker),
             Identification::Pending if is_private => Err(Wait::Networks),
-            Identification::Lost { .. } if self.networks.has_lost_network(container) => {
-                Err(Wait::Attach)
-            }
+            Identification::Lost { .. } if has_lost_network => Err(Wait::Attach),
             Identification::Lost { .. } if self.has_policies && !is_pod => Err(Wait::Attach),
             Identification::Final | Identification::Pending | Identification::Lost { .. } => {
                 Ok(Identified(container))
