@@ -3,6 +3,7 @@
 
 mod incremental;
 mod limits;
+mod untrusted;
 
 use serde_json::{Value, json};
 
