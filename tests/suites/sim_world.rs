@@ -174,6 +174,15 @@ fn no_container_is_less_restricted_than_the_policies_that_its_router_has_saved()
 }
 
 #[test]
+fn private_networks_stay_apart_under_every_fault_and_admit_their_members() -> Result<()> {
+    let shape = Shape {
+        policies: Policies::Networks,
+        ..SMALL
+    };
+    simulate(seeds(0..8).map(|seed| (seed, shape)))
+}
+
+#[test]
 fn a_kernel_that_loses_its_policies_is_detected() -> Result<()> {
     let shape = Shape {
         policies: Policies::LostWithTheRouter,

@@ -14,6 +14,7 @@
 //!
 //!  rules.rs, traffic.rs    invariants that must always hold
 //!  policies.rs             network policies, and the invariant that they fail closed
+//!  private_networks.rs     Docker's networks, and the invariant that they stay apart
 //!  vips.rs                 VIPs, in the worlds with policies
 //!  availability.rs         the invariant that containers are open
 //!  alone.rs                a host boots without its peers
@@ -51,6 +52,7 @@ mod native;
 mod network;
 mod paths;
 mod policies;
+mod private_networks;
 mod quic;
 mod reconciler;
 mod recovery;
@@ -85,6 +87,7 @@ use nat::Nat;
 use network::Network;
 use paths::{INTERFACE_MTU, Traffic as Kind};
 use policies::PolicyLog;
+use private_networks::NetworkLog;
 use rules::Rules;
 use sites::Sites;
 use traffic::Traffic;
@@ -137,6 +140,7 @@ struct World {
     traffic: Traffic,
     rules: Rules,
     policies: PolicyLog,
+    private_networks: NetworkLog,
     faults: Faults,
     rng: StdRng,
     steps: u64,
@@ -167,6 +171,7 @@ impl World {
             traffic: Traffic::default(),
             rules: Rules::default(),
             policies: PolicyLog::default(),
+            private_networks: NetworkLog::default(),
             faults: Faults::default(),
             rng: StdRng::seed_from_u64(seed),
             steps: 0,
@@ -209,6 +214,7 @@ impl World {
             self.steps += 1;
             event(self);
             self.check_policies();
+            self.check_networks();
             if let Some(broken) = self.broken.take() {
                 return Err(broken);
             }

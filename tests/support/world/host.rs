@@ -183,7 +183,8 @@ impl Host {
         let enforcement = &self.kernel.enforcement;
         let policies = PolicyStart {
             stamp: enforcement.permits().and_then(|permits| permits.stamp),
-            has_rules: !enforcement.is_empty(),
+            has_rules: self.kernel.has_rules(),
+            private: self.kernel.private_addresses(),
             ..PolicyStart::default()
         };
         let left = (self.disk.directory.clone(), policies);

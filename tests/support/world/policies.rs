@@ -35,7 +35,7 @@ use crate::policies::firewall::{Packet, passes};
 /// The time between two changes of the policies, and between two scans of the Docker plugin, in
 /// milliseconds.
 const CHANGE_PAUSE: std::ops::Range<u64> = 100..4_000;
-const NAMING_PAUSE: std::ops::Range<u64> = 5..1_500;
+pub(super) const NAMING_PAUSE: std::ops::Range<u64> = 5..1_500;
 /// How many containers that have not started yet a policy may select.
 const FUTURE: usize = 6;
 
@@ -51,12 +51,14 @@ pub enum Policies {
     /// The same, but a kernel loses its policy tables when its router stops. This must violate the
     /// invariant.
     LostWithTheRouter,
+    /// No policy is applied, but Docker's containers are on networks (`private_networks.rs`).
+    Networks,
 }
 
 /// What the administrator has done, and what each host was last seen with.
 #[derive(Debug, Default)]
 pub(super) struct PolicyLog {
-    mode: Policies,
+    pub(super) mode: Policies,
     /// The containers that each policy isolates, without the policies whose removal was requested.
     applied: BTreeMap<String, BTreeSet<usize>>,
     changes: u64,
@@ -78,7 +80,11 @@ struct Checked {
 impl PolicyLog {
     /// Whether Docker has started a container, so that its names come after the attach.
     pub(super) fn is_docker(&self, container: usize) -> bool {
-        self.mode != Policies::Never && container % 2 == 1
+        match self.mode {
+            Policies::Never => false,
+            Policies::Changing | Policies::LostWithTheRouter => container % 2 == 1,
+            Policies::Networks => !container.is_multiple_of(4),
+        }
     }
 }
 
@@ -104,17 +110,7 @@ impl Kernel {
 
     /// Whether the first packet of a connection reaches a container.
     fn lets_in(&self, container: usize, address: IpAddr) -> bool {
-        let mut packet = Packet {
-            source: [192, 0, 2, 1].into(),
-            destination: address,
-            protocol: 6,
-            ports: [40_000, 80],
-            state: state::NEW,
-            answers: false,
-            labels: [0; 16],
-            mark: [0; 4],
-            flags: 2,
-        };
+        let mut packet = first_packet([192, 0, 2, 1].into(), address);
         !self.is_closed(container)
             && self
                 .enforcement
@@ -123,11 +119,29 @@ impl Kernel {
     }
 }
 
+/// Returns the first packet of a TCP connection.
+pub(super) fn first_packet(source: IpAddr, destination: IpAddr) -> Packet {
+    Packet {
+        source,
+        destination,
+        protocol: 6,
+        ports: [40_000, 80],
+        state: state::NEW,
+        answers: false,
+        labels: [0; 16],
+        mark: [0; 4],
+        flags: 2,
+    }
+}
+
 impl World {
     /// Starts the administrator and the Docker plugins.
     pub(super) fn begin_policies(&mut self, mode: Policies) {
         self.policies.mode = mode;
-        if mode != Policies::Never {
+        if mode == Policies::Networks {
+            self.network
+                .after(Duration::from_secs(1), Self::describe_containers);
+        } else if mode != Policies::Never {
             self.network
                 .after(Duration::from_secs(1), Self::change_policies);
             self.network

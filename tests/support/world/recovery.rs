@@ -94,6 +94,7 @@ impl World {
             if let Some(wrong) = self
                 .leftover(host, &state)
                 .or_else(|| self.unsettled_policies(host, except))
+                .or_else(|| self.unsettled_networks(host))
             {
                 return Some(wrong);
             }

@@ -236,6 +236,9 @@ impl World {
             (Operation::SendRequest(_, Request::SetNames { id, .. }), Ok(_)) => {
                 self.hosts[host].availability.named(number(&id));
             }
+            (Operation::SendRequest(_, Request::Register { id, .. }), Ok(_)) => {
+                self.private_networks.registered(number(&id));
+            }
             (Operation::IssueToken { host, name }, Ok(Response::Token(token))) => {
                 self.token_issued(host, name, token);
             }
@@ -262,6 +265,7 @@ impl World {
             self.note(format!("c{container} has {address}"));
             self.check_promise(container, address);
             self.check_attached(container);
+            self.join_network(container, address);
             // As the network stack of a container does when its interface comes up.
             self.say(container, None, SMALL);
         }
