@@ -1,8 +1,17 @@
 //! Tests of Docker's private networks: when a container may start, and what `status` reports.
 
+use rand::rngs::StdRng;
+use rand::seq::SliceRandom as _;
+use rand::{RngExt as _, SeedableRng as _};
 use weft_api::{DockerAttach, Registration};
+use weft_fastpath::MacAddr;
+use weft_gossip::schema::{Message as _, Schema as _};
+use weft_gossip::{ClusterEntry, codec};
+use weft_schema::{Kind, record as wire};
 
+use super::vips::{Peer, exchange};
 use super::*;
+use crate::vip::entries::Egress;
 
 fn register(id: &str, is_private: bool) -> Request {
     let registration = Registration {
@@ -14,6 +23,23 @@ fn register(id: &str, is_private: bool) -> Request {
     Request::Register { id, registration }
 }
 
+fn set_name(id: &str, name: &str) -> Request {
+    Request::SetNames {
+        id: id.into(),
+        names: vec![name.into()],
+        labels: [].into(),
+        image_labels: [].into(),
+    }
+}
+
+fn attach_endpoint(bench: &mut Bench, id: &str) {
+    let call = bench.call(Request::DockerAttach(DockerAttach::new(id, id)));
+    bench.quiet();
+    let attached = KernelReport::Attached(call, Ok(()));
+    bench.node.handle_kernel(attached, bench.now);
+    bench.quiet();
+}
+
 fn is_open(bench: &Bench) -> bool {
     let enforcement = bench.node.desired_host().enforcement;
     enforcement
@@ -21,15 +47,60 @@ fn is_open(bench: &Bench) -> bool {
         .is_none_or(|permits| !permits.ports.is_empty())
 }
 
+/// Returns a router with a shared container and one on the private network `back`, and its peer.
+fn beside_peer() -> (Bench, [Peer; 1]) {
+    let mut bench = Bench::new();
+    bench.attached("shared");
+    bench.attached("web");
+    bench.call(register("web", true));
+    bench.quiet();
+    let mut peers = [Peer::new(2, &bench)];
+    peers[0].connect(&mut bench);
+    exchange(&mut bench, &mut peers);
+    (bench, peers)
+}
+
+/// Starts or changes a container of the peer, or stops it if it has no registration.
+fn set_remote(
+    bench: &mut Bench,
+    peers: &mut [Peer; 1],
+    number: u8,
+    registration: Option<wire::Registration>,
+) {
+    let address = Ipv4Addr::new(10, 32, 2, number);
+    let endpoint = wire::Endpoint {
+        addresses: vec![address.to_wire()],
+        attached: true,
+        ..Default::default()
+    };
+    let container = wire::Container {
+        names: vec!["db".into()],
+        ..Default::default()
+    };
+    let runs = registration.is_some();
+    let host = &mut peers[0].host;
+    for (kind, value) in [
+        (Kind::Endpoint, runs.then(|| endpoint.encode_to_vec())),
+        (Kind::Container, runs.then(|| container.encode_to_vec())),
+        (
+            Kind::Registration,
+            registration.map(|one| one.encode_to_vec()),
+        ),
+    ] {
+        let id = codec::encode(&MacAddr::from_ip(address));
+        host.set(kind as u16, id, value);
+    }
+    host.publish();
+    bench.now += Duration::from_secs(1);
+    bench.node.handle_timeout(bench.now);
+    exchange(bench, peers);
+    assert_eq!(bench.node.local.names.at(address.into()).is_some(), runs);
+}
+
 #[test]
 fn a_container_starts_on_a_private_network_only_once_the_kernel_enforces_it() {
     let mut bench = Bench::new();
-    let call = bench.call(Request::DockerAttach(DockerAttach::new("c1", "c1")));
-    bench.quiet();
-    let attached = KernelReport::Attached(call, Ok(()));
-    bench.node.handle_kernel(attached, bench.now);
-    bench.quiet();
-
+    attach_endpoint(&mut bench, "c1");
     bench.call(register("c1", true));
     assert!(!words(&bench.quiet()).contains(&"yes") && !is_open(&bench));
     bench.applied(Some((Component::Policies, "br_netfilter is missing")));
@@ -40,13 +111,46 @@ fn a_container_starts_on_a_private_network_only_once_the_kernel_enforces_it() {
     bench.quiet();
     bench.applied(None);
     assert!(words(&bench.quiet()).contains(&"yes") && !is_open(&bench));
-    bench.call(Request::SetNames {
-        id: "c1".into(),
-        names: vec!["db".into()],
-        labels: [].into(),
-        image_labels: [].into(),
-    });
+    bench.call(set_name("c1", "db"));
     assert!(is_open(&bench));
+}
+
+#[test]
+fn a_container_that_may_have_an_egress_ip_is_held_until_it_has_its_names() {
+    let mut bench = Bench::new();
+    let egress = Egress([192, 0, 2, 51].into());
+    let entry = ClusterEntry::new(&("job".to_owned(), false), Some(&egress));
+    let mesh = &mut bench.node.peers.network.mesh;
+    mesh.set_cluster_entry(entry, bench.now).unwrap();
+    bench.quiet();
+    attach_endpoint(&mut bench, "c1");
+    assert!(!is_open(&bench));
+    bench.call(set_name("c1", "job"));
+    assert!(is_open(&bench));
+}
+
+#[test]
+fn a_container_with_two_networks_is_one_backend() {
+    let mut bench = Bench::new();
+    for id in ["back", "front"] {
+        attach_endpoint(&mut bench, id);
+        let registration = Registration {
+            network: Some(id.into()),
+            networks: vec!["front".into(), "back".into()],
+            container: Some("one".into()),
+            ..Registration::default()
+        };
+        bench.call(Request::Register {
+            id: id.into(),
+            registration,
+        });
+        bench.call(set_name(id, "web"));
+    }
+    bench.quiet();
+    let local = &bench.node.local;
+    let backends = local.containers.serving("web").map(|one| &one.key.id);
+    assert_eq!(Vec::from_iter(backends), ["front"]);
+    assert_eq!(local.names.called("web").count(), 1);
 }
 
 #[test]
@@ -58,7 +162,55 @@ fn a_cluster_has_rules_for_networks_only_while_one_is_private() {
         bench.quiet();
         let enforcement = bench.node.desired_host().enforcement;
         assert_eq!(enforcement.has_tables(), is_private);
+        // Only these count towards the limits of policies.
+        let resolved = bench.node.local.policies.resolved().policies();
+        assert!(resolved.policies.is_empty() && resolved.groups.is_empty());
     }
+}
+
+#[test]
+fn a_host_that_is_too_old_to_keep_a_network_private_is_named() {
+    let (mut bench, mut peers) = beside_peer();
+    let registration = wire::Registration {
+        network: Some("back".into()),
+        ..Default::default()
+    };
+    set_remote(&mut bench, &mut peers, 1, Some(registration));
+    let problem = bench.assert_problem(Code::NetworkUnenforced);
+    assert_eq!(problem.subject, "back");
+}
+
+#[test]
+fn rules_that_follow_remote_containers_equal_those_computed_from_nothing() {
+    let (mut bench, mut peers) = beside_peer();
+    let mut random = StdRng::seed_from_u64(1);
+    let mut changes = 0;
+    for step in 0..200 {
+        let mut networks = ["back", "front", "weft"].map(str::to_owned);
+        networks.shuffle(&mut random);
+        let registration = wire::Registration {
+            network: Some(networks[0].clone()),
+            is_private: networks[0] != "weft",
+            networks: networks[..random.random_range(1..=3)].to_vec(),
+            ..Default::default()
+        };
+        let before = bench.node.desired_host().enforcement;
+        let registration = random.random_bool(0.7).then_some(registration);
+        set_remote(
+            &mut bench,
+            &mut peers,
+            random.random_range(1..4),
+            registration,
+        );
+
+        let local = &bench.node.local;
+        let bridge = &local.settings.kernel.bridge;
+        let policies = &local.policies;
+        let is_equal = policies.matches_full_computation(bridge, &local.workloads());
+        assert!(is_equal, "step {step}");
+        changes += usize::from(!before.has_same_tables(&policies.enforcement()));
+    }
+    assert!(changes > 50, "the rules have changed only {changes} times");
 }
 
 #[test]
@@ -69,12 +221,7 @@ fn a_name_that_a_namespace_hides_from_itself_is_reported_until_a_container_has_i
     assert_eq!(bench.assert_problem(Code::NameWithheld).subject, "go.dev");
 
     bench.attached("c1");
-    bench.call(Request::SetNames {
-        id: "c1".into(),
-        names: vec!["go.dev".into()],
-        labels: [].into(),
-        image_labels: [].into(),
-    });
+    bench.call(set_name("c1", "go.dev"));
     let problems = bench.node.status(bench.now).problems;
     assert!(problems.iter().all(|one| one.code != Code::NameWithheld));
 }

@@ -18,14 +18,14 @@ use crate::vip::entries::{Egress, EgressUsers};
 
 const EGRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 51);
 
-struct Peer {
+pub(super) struct Peer {
     number: u8,
-    host: ScriptedHost,
+    pub(super) host: ScriptedHost,
     session: Option<(ConnectionId, ScriptedSession)>,
 }
 
 impl Peer {
-    fn new(number: u8, bench: &Bench) -> Self {
+    pub(super) fn new(number: u8, bench: &Bench) -> Self {
         let cluster = bench.node.peers.network.mesh.cluster_id().unwrap();
         let host = ScriptedHost::new(number.into(), Self::address(number), cluster, Keyring::OPEN);
         Self {
@@ -104,7 +104,7 @@ impl Peer {
         self.host.publish();
     }
 
-    fn connect(&mut self, bench: &mut Bench) {
+    pub(super) fn connect(&mut self, bench: &mut Bench) {
         if self.session.is_none() {
             let connection = bench
                 .node
@@ -115,7 +115,7 @@ impl Peer {
 }
 
 /// Delivers bytes in both directions until there are none.
-fn exchange(bench: &mut Bench, peers: &mut [Peer]) {
+pub(super) fn exchange(bench: &mut Bench, peers: &mut [Peer]) {
     let mut is_busy = true;
     while std::mem::take(&mut is_busy) {
         let outputs = bench.drain();
