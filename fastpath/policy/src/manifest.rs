@@ -4,7 +4,7 @@
 mod field;
 mod spec;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
@@ -37,6 +37,8 @@ const OTHER_METADATA: [&str; 12] = [
 pub struct Manifest {
     /// The policies, in the order of the file.
     pub policies: Vec<Object>,
+    /// The namespace and the name of each policy.
+    names: BTreeSet<(String, String)>,
     /// The number of objects of each other kind.
     skipped: BTreeMap<String, usize>,
     /// The network policies of other APIs, such as Calico's.
@@ -162,10 +164,7 @@ impl Manifest {
         root.has_only(&["apiVersion", "kind", "metadata", "spec", "status"])?;
         let metadata = root.get("metadata");
         let (namespace, name) = read_metadata(&metadata, namespace)?;
-        let is_new = self
-            .policies
-            .iter()
-            .all(|other| other.name != name || other.namespace != namespace);
+        let is_new = self.names.insert((namespace.clone(), name.to_owned()));
         metadata
             .get("name")
             .ensure(is_new, "there are two policies of this name; rename one")?;

@@ -372,7 +372,7 @@ fn is_world_readable(path: &Path) -> bool {
     fs::metadata(path).is_ok_and(|file| file.is_file() && file.mode() & libc::S_IROTH != 0)
 }
 
-fn read_secret(path: &Path) -> Result<Keyring, ConfigError> {
+pub(super) fn read_secret(path: &Path) -> Result<Keyring, ConfigError> {
     let shown = path.display();
     let text = weft_program::file::read(path, secret::FILE_LIMIT).map_err(|error| {
         let advice = if error.kind() == io::ErrorKind::PermissionDenied {

@@ -22,7 +22,7 @@ pub(super) fn run(context: &mut Context<'_>, command: PolicyCommand) -> Result<E
             signing,
             ..
         } => {
-            let input = file::read(&files, namespace.map(String::from).as_deref())?;
+            let input = file::read(&files, namespace.map(String::from).as_deref(), prune)?;
             apply(context, input, prune, &signing)
         }
         PolicyCommand::Remove {

@@ -1,5 +1,7 @@
 //! Tests of the whole CLI: from arguments to exit code and output.
 
+pub(crate) mod variants;
+
 use std::{
     io::{self, Write},
     sync::{Arc, Mutex},

@@ -5,7 +5,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
-use serde_json::Value;
+use serde_json::{Value, value::RawValue};
+use serde_saphyr::Error;
 use weft_policy::Manifest;
 use weft_program::file::read_argument;
 
@@ -26,13 +27,17 @@ const NO_POLICY: &str =
 #[derive(Debug, Default)]
 pub(super) struct Input {
     pub(super) manifest: Manifest,
-    /// Messages about the subdirectories, which are not read.
+    /// Messages about what a directory has besides policy files.
     pub(super) notes: Vec<String>,
 }
 
 /// Reads the policies of files and directories; `-` is stdin. Those without a namespace get
-/// `namespace`.
-pub(super) fn read(paths: &[PathBuf], namespace: Option<&str>) -> anyhow::Result<Input> {
+/// `namespace`. `prunes` says that the policies which are not found will be deleted.
+pub(super) fn read(
+    paths: &[PathBuf],
+    namespace: Option<&str>,
+    prunes: bool,
+) -> anyhow::Result<Input> {
     let mut input = Input::default();
     let mut files = BTreeSet::new();
     for path in paths {
@@ -42,13 +47,21 @@ pub(super) fn read(paths: &[PathBuf], namespace: Option<&str>) -> anyhow::Result
         }
         let unreadable = || format!("cannot read {}", path.display());
         for entry in fs::read_dir(path).with_context(unreadable)? {
-            let entry = entry.with_context(unreadable)?.path();
-            let extension = entry.extension().unwrap_or_default();
+            let entry = entry.with_context(unreadable)?;
+            // Editors, macOS and Kubernetes keep files of their own under hidden names.
+            if entry.file_name().as_encoded_bytes().starts_with(b".") {
+                continue;
+            }
+            let entry = entry.path();
+            let extension = entry.extension().unwrap_or_default().to_ascii_lowercase();
             if entry.is_dir() {
                 let note = format!("skipped the subdirectory {}", entry.display());
                 input.notes.push(note);
             } else if EXTENSIONS.iter().any(|known| extension == *known) {
                 files.insert(entry);
+            } else {
+                let note = format!("skipped {}: not .yaml, .yml or .json", entry.display());
+                input.notes.push(note);
             }
         }
     }
@@ -59,10 +72,10 @@ pub(super) fn read(paths: &[PathBuf], namespace: Option<&str>) -> anyhow::Result
         let text = read_argument(file, SIZE_LIMIT)
             .with_context(|| format!("cannot read {}", shown(file)))?;
         let documents = documents(&text).context(shown(file))?;
-        // A failed command produces nothing, and `--prune` would delete its policies. A file in a
-        // directory may have only comments.
+        // A failed command produces nothing, and `--prune` would delete its policies. Without
+        // it, a file in a directory may have only comments.
         let is_empty = documents.iter().all(Value::is_null);
-        if is_empty && (paths.contains(file) || text.trim().is_empty()) {
+        if is_empty && (prunes || paths.contains(file) || text.trim().is_empty()) {
             anyhow::bail!("{}: {NO_POLICY}", shown(file));
         }
         let added = input.manifest.extend(&documents, namespace);
@@ -90,32 +103,48 @@ pub(super) fn to_yaml(document: &Value) -> anyhow::Result<String> {
 }
 
 /// Splits a file into its documents. Several JSON objects in a row, as `jq` prints them, are not
-/// valid YAML.
+/// valid YAML, but each one is. So JSON has the same limits, and no key twice either.
 fn documents(text: &str) -> anyhow::Result<Vec<Value>> {
-    let json = serde_json::Deserializer::from_str(text);
-    if let Ok(documents) = json.into_iter().collect() {
-        return Ok(documents);
-    }
+    let json = serde_json::Deserializer::from_str(text).into_iter();
+    let objects = json.map(|object| object.map(RawValue::get));
+    let yaml = objects
+        .collect::<Result<Vec<_>, _>>()
+        .map(|objects| objects.join("\n---\n"));
     let options = serde_saphyr::options! {
         budget: serde_saphyr::budget! {
             max_documents: DOCUMENT_LIMIT,
             max_nodes: NODE_LIMIT,
             max_events: 2 * NODE_LIMIT,
+            enforce_alias_anchor_ratio: false,
         },
         with_snippet: false,
     };
-    serde_saphyr::from_multiple_with_options(text, options).with_context(|| {
-        if text.contains("{{") {
+    let parsed = serde_saphyr::from_multiple_with_options(yaml.as_deref().unwrap_or(text), options);
+    parsed.map_err(|error| {
+        let cause = if let Error::AliasError { error, .. } = &error {
+            error
+        } else {
+            &error
+        };
+        let reason = if matches!(
+            cause,
+            Error::Budget { .. } | Error::AliasReplayLimitExceeded { .. }
+        ) {
+            "too large or too deeply nested; split it"
+        } else if text.contains("{{") {
             "not valid YAML; if this is a template, render it first"
         } else {
             "not valid YAML"
-        }
+        };
+        // The error's sources repeat its text.
+        anyhow::anyhow!("{reason}: {error}")
     })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::tests::variants::{self, Change};
 
     const YAML: &str = "apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -144,7 +173,7 @@ spec:
             fs::write(file, text).unwrap();
         }
         let paths: Vec<_> = paths.iter().map(|path| dir.path().join(path)).collect();
-        read(&paths, namespace)
+        read(&paths, namespace, false)
     }
 
     fn parse(text: &str, namespace: Option<&str>) -> anyhow::Result<Manifest> {
@@ -156,10 +185,11 @@ spec:
         let cache = JSON.replace("db", "cache");
         let files = [
             ("app/web.yml", YAML),
-            ("app/db.json", JSON),
+            ("app/db.JSON", JSON),
             ("app/pod.yaml", "{apiVersion: v1, kind: Pod}"),
             ("app/later.yaml", "# nothing yet"),
             ("app/README.md", "{{"),
+            ("app/.#web.yaml", "{{"),
             ("app/old/web.yaml", YAML),
             ("cache", &cache),
             ("empty", ""),
@@ -169,7 +199,10 @@ spec:
         let names = input.manifest.policies.iter().map(|one| one.name.as_str());
         assert_eq!(Vec::from_iter(names), ["db", "web", "cache"]);
         assert_eq!(input.manifest.notes(), ["skipped 1 of kind Pod"]);
-        assert!(matches!(&input.notes[..], [note] if note.ends_with("app/old")));
+        let [file, directory] = &input.notes[..] else {
+            panic!("{:?}", input.notes);
+        };
+        assert!(file.contains("app/README.md") && directory.ends_with("app/old"));
 
         for (paths, expected) in [
             (["app", "app/old"], "web.yml: NetworkPolicy web"),
@@ -181,6 +214,63 @@ spec:
             let error = format!("{:#}", read_among(&files, &paths, None).unwrap_err());
             assert!(error.contains(expected), "{error}");
         }
+    }
+
+    #[test]
+    fn nothing_is_pruned_beside_a_file_without_a_document() {
+        let dir = weft_testbed::Directory::new();
+        fs::write(dir.path().join("web.yaml"), YAML).unwrap();
+        for text in [
+            "",
+            "\u{feff}\r\n",
+            "---\n",
+            "# Source: db",
+            "null",
+            "{}",
+            "[]",
+        ] {
+            fs::write(dir.path().join("db.yaml"), text).unwrap();
+            let error = read(&[dir.path().to_owned()], None, true).unwrap_err();
+            assert!(format!("{error:#}").contains("db.yaml"), "{error:#}");
+        }
+    }
+
+    #[test]
+    fn variants_of_a_policy_file_give_its_policies_or_the_cause() {
+        let spec = "  podSelector:\n    matchLabels:\n      app: \"web\"\n";
+        let yaml = YAML.replace("  podSelector:\n", spec);
+        let json = format!("{:#}", documents(&yaml).unwrap()[0]);
+        let of_yaml: [Change; 5] = [
+            (|text| text.replace('"', "'"), None),
+            (|text| text.replace("\"web\"", "“web”"), Some("“web”")),
+            (|text| text.replace("  ", "    "), None),
+            (|text| format!("---\n{text}---\n"), None),
+            (|text| format!("# Zoë's\n{text}"), None),
+        ];
+        let of_json: [Change; 4] = [
+            (
+                |text| text.replace("2024", "\\ud83d\\ude00\\/ \u{2028}#"),
+                None,
+            ),
+            (|text| text.replace("  ", "\t"), None),
+            (|text| text.replace(": ", ":"), None),
+            (|text| text.replace('\n', ""), None),
+        ];
+        for (clean, changes) in [(yaml, &of_yaml[..]), (json, &of_json)] {
+            variants::check(&clean, changes, |path| {
+                Ok(read(&[path.to_owned()], None, true)?.manifest)
+            });
+        }
+    }
+
+    #[test]
+    fn many_aliases_may_share_an_anchor_but_not_multiply() {
+        let shared = format!("a: &a [1]\nb: [{}]", "*a,".repeat(500));
+        assert_eq!(documents(&shared).unwrap()[0]["b"][499][0], 1);
+        let level = |at: u8| format!("{at}: &{at} [{}]\n", format!("*{},", at - 1).repeat(9));
+        let bomb = format!("0: &0 x\n{}", String::from_iter((1..12).map(level)));
+        let error = format!("{:#}", documents(&bomb).unwrap_err());
+        assert!(error.contains("too large"), "{error}");
     }
 
     #[test]
@@ -238,6 +328,7 @@ spec:
                 "render it first",
             ),
             (format!("{YAML}  ingress: []"), "not valid YAML"),
+            (JSON.replace("}}", r#", "name": "web"}}"#), "duplicate"),
             (
                 YAML.replace("podSelector:", "podSelector: {matchLabels: {a: yes}}"),
                 "in quotes",

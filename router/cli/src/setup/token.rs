@@ -2,22 +2,28 @@
 //! host needs.
 
 pub(super) mod command;
+mod paste;
 mod schema;
 
-use std::io::{self, IsTerminal, Read};
+use std::collections::BTreeSet;
+use std::io::{self, IsTerminal};
 use std::net::SocketAddr;
+use std::os::fd::AsFd;
+use std::path::Path;
+use std::slice::from_ref;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
-use weft_api::{IssuedToken, Request, Response, Sensitive, Status, Token};
+use weft_api::{IssuedToken, Request, Response, Sensitive, Status, Token, TokenError};
 use weft_gossip::schema::Schema;
-use weft_gossip::{ClusterId, Keyring, Target, TokenKey, TokenRefusal, TokenTerms};
+use weft_gossip::{ClusterId, DEFAULT_PORT, Keyring, Target, TokenKey, TokenRefusal, TokenTerms};
+use weft_program::file::read_argument;
 use weft_router::config::parse_keyring;
 
 use super::settings::Settings;
 use super::{Host, NONE, secrets};
 use crate::args::NewToken;
-use crate::config_file::ConfigFile;
+use crate::config_file::{ConfigFile, is_same};
 use crate::{Context, error::CliError, output::Output, peer};
 
 /// The settings that must be the same on every host, with their defaults. A token omits what its
@@ -63,6 +69,11 @@ struct Contact {
 fn shared_keys() -> impl Iterator<Item = &'static str> {
     let fixed = FIXED.into_iter().map(|(key, _)| key);
     fixed.chain(INHERITED).chain(OF_SITE)
+}
+
+/// Returns the content of a token's text. Mail programs break long lines, and quote them with `>`.
+fn bytes_of(text: &str) -> Result<Vec<u8>, TokenError> {
+    Token::Join.read(&text.replace(|c: char| c.is_whitespace() || c == '>', ""))
 }
 
 /// Decodes any bytes as the text and as the content of a join token.
@@ -209,25 +220,18 @@ impl JoinToken {
         if argument != "-" {
             return Self::decode(argument);
         }
-        let mut text = String::new();
-        let read = if io::stdin().is_terminal() {
+        let text = if io::stdin().is_terminal() {
             output.progress("Paste the output of `weft token`, and press Enter:");
-            io::stdin().read_line(&mut text)
+            let prompt = || output.progress("Paste the rest of the token, or press Enter:");
+            paste::read(io::stdin().as_fd(), |text| bytes_of(text).is_ok(), prompt)
         } else {
-            io::stdin().take(LIMIT as u64 + 1).read_to_string(&mut text)
+            read_argument(Path::new(argument), LIMIT)
         };
-        read.context("cannot read the join token from stdin")?;
-        Self::decode(&text)
+        Self::decode(&text.context("cannot read the join token from stdin")?)
     }
 
-    /// Ignores whitespace, because terminals and mail programs break long lines.
     fn decode(text: &str) -> Result<Self, CliError> {
-        if text.len() > LIMIT {
-            return Err(CliError::Usage(format!(
-                "the join token is longer than {LIMIT} bytes; copy only the output of `weft token`"
-            )));
-        }
-        let bytes = Token::Join.read(&text.split_whitespace().collect::<String>())?;
+        let bytes = bytes_of(text)?;
         // The checksum is right, so a version of Weft has written these bytes.
         let too_new = "the join token is from a newer version of Weft; install the newer version \
                        on this host";
@@ -250,15 +254,18 @@ impl JoinToken {
                 .map(|words| words.join(","))
         };
         let shared = |key: &str| self.settings.get(key).map(|words| words.join(","));
+        let differs = |key: &str, shared: &String| {
+            own(flags, key).filter(|own| !is_same(key, from_ref(own), from_ref(shared)))
+        };
 
         let id = self.cluster.to_string();
         ensure!(
-            own(flags, "cluster-id").is_none_or(|own| own == id),
+            differs("cluster-id", &id).is_none(),
             "the token names another cluster ID, {id}"
         );
         for (key, default) in FIXED {
             let shared = shared(key).unwrap_or_else(|| default.to_owned());
-            if let Some(own) = own(flags, key).filter(|own| *own != shared) {
+            if let Some(own) = differs(key, &shared) {
                 let advice = if is_member {
                     "; if the token is stale, get a new one with `weft token`"
                 } else {
@@ -272,19 +279,23 @@ impl JoinToken {
         }
         // A host that is set up may differ, because the MTU is changed on one host at a time.
         if !is_member
-            && let Some(own) = own(flags, "mtu")
             && let Some(shared) = shared("mtu")
+            && let Some(own) = differs("mtu", &shared)
         {
-            ensure!(
-                own == shared,
-                "'mtu' must be the same on every host: the cluster has {shared}, not {own}"
-            );
+            bail!("'mtu' must be the same on every host: the cluster has {shared}, not {own}");
         }
 
         let site = shared("site").unwrap_or_else(|| "default".to_owned());
         let other_site = own(flags, "site").filter(|own| *own != site);
         // A host that is set up keeps its settings, whatever the issuer has changed since.
         if !is_member {
+            let others = self.peers.iter().filter_map(|peer| peer.site.as_ref());
+            let sites = BTreeSet::from_iter(others.chain([&site]));
+            if let Some(own) = other_site.as_ref().filter(|own| !sites.contains(own))
+                && let Some(like) = sites.iter().find(|site| site.eq_ignore_ascii_case(own))
+            {
+                bail!("the cluster has a site '{like}', not '{own}'; write --site {like}");
+            }
             for key in shared_keys() {
                 let applies = other_site.is_none() || !OF_SITE.contains(&key);
                 if applies
@@ -296,7 +307,9 @@ impl JoinToken {
             }
         }
 
-        if flags.get("peers").is_some() {
+        if let Some(peers) = flags.get("peers") {
+            let peers = peers.iter().map(|peer| self.with_port(peer)).collect();
+            flags.set_list("peers", peers);
             return Ok(Vec::new());
         }
         let is_gateway = own(flags, "gateway").is_some_and(|gateway| gateway == "true");
@@ -307,6 +320,18 @@ impl JoinToken {
         } else {
             targets
         }
+    }
+
+    /// Gives a peer without a port the one that the token has for it, or else the issuer's.
+    fn with_port(&self, peer: &str) -> String {
+        let mut addresses = self.peers.iter().map(|contact| contact.address);
+        let known = addresses.find(|address| peer.parse() == Ok(address.ip()));
+        let issuer = || self.settings.get("port")?.first()?.parse().ok();
+        let port = known.map(|address| address.port()).or_else(issuer);
+        port.filter(|port| *port != DEFAULT_PORT)
+            .map(|port| format!("{peer}:{port}"))
+            .filter(|completed| completed.parse::<Target>().is_ok())
+            .unwrap_or_else(|| peer.to_owned())
     }
 
     /// Returns what a new host dials. `site` is its site, if that is not the issuer's.
@@ -345,6 +370,7 @@ mod tests {
 
     use super::*;
     use crate::setup::settings::tests::given;
+    use crate::tests::variants::{self, Change};
 
     fn contact(address: &str, is_gateway: bool, site: Option<&str>) -> Contact {
         Contact {
@@ -450,11 +476,41 @@ mod tests {
                 "the cluster has 10.32.0.0/12, not 10.48.0.0/16",
             ),
             ("--site office", "add --gateway"),
+            ("--site Oslo --gateway", "write --site oslo"),
+            ("--site DEFAULT", "write --site default"),
             ("--site office --gateway", "has no gateway"),
         ] {
             let error = complete(&token("", false), flags).unwrap_err();
             assert!(error.contains(reason), "{flags}: {error}");
         }
+    }
+
+    #[test]
+    fn another_spelling_is_the_same_setting_and_a_bare_peer_gets_its_port() {
+        let token = token("--port 7000 --ipv6-prefix fd00:32::/96", true);
+        let flags = "--ipv6-prefix FD00:32:0::/96 a b:6783 quic://[fd00::1] 192.0.2.1";
+        let found = complete(&token, flags).unwrap();
+        let peers = ["a:7000", "b:6783", "quic://[fd00::1]:7000", "192.0.2.1"];
+        assert_eq!(found.get("peers").unwrap(), peers);
+    }
+
+    #[test]
+    fn variants_of_a_token_file_give_the_token_or_the_cause() {
+        let changes: [Change; 4] = [
+            (|text| format!("\"{}\"\n", text.trim()), None),
+            (|text| format!("TOKEN={text}"), Some("other text before")),
+            (|text| wrapped(text, ""), None),
+            (|text| wrapped(text, "> "), None),
+        ];
+        variants::check(&example().encode(), &changes, |path| {
+            let text = read_argument(path, LIMIT).map_err(anyhow::Error::from)?;
+            JoinToken::decode(&text)
+        });
+    }
+
+    fn wrapped(text: &str, margin: &str) -> String {
+        let lines = text.as_bytes().chunks(76).map(String::from_utf8_lossy);
+        String::from_iter(lines.map(|line| [margin, &line, "\n"].concat()))
     }
 
     #[test]
