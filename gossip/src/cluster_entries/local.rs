@@ -3,7 +3,7 @@
 
 use super::entry::ID_LIMIT;
 use super::history::{Author, History};
-use super::{ClusterEntries, ClusterEntry, FORGED};
+use super::{ClusterEntries, ClusterEntry, FORGED, SIZE_LIMIT};
 use crate::identity::Identity;
 
 /// Why a router refuses a cluster entry. Its entries are then unchanged.
@@ -16,7 +16,7 @@ pub enum EntryError {
     #[error("the cluster entry is malformed, or its name is longer than {ID_LIMIT} bytes")]
     Malformed,
     /// The size limit is reached.
-    #[error("the cluster entries would exceed their size limit")]
+    #[error("the cluster entries would exceed their size limit of {} MiB", SIZE_LIMIT >> 20)]
     Full,
     /// The stored entry has the highest possible version.
     #[error("a host with the secret has given this entry the highest version")]
@@ -28,6 +28,12 @@ pub enum EntryError {
 }
 
 impl ClusterEntries {
+    /// Whether a cluster without any other entries might have room for the values of these.
+    pub fn could_hold(entries: &[ClusterEntry]) -> bool {
+        let values = entries.iter().filter(|entry| !entry.is_tombstone());
+        values.map(ClusterEntry::size).sum::<usize>() <= SIZE_LIMIT
+    }
+
     /// The version for the next change. It is above the checkpoint's floor, below which writes are
     /// void. Versions from `FORGED` up are ignored, or one entry at `u64::MAX` would exhaust the
     /// versions of all keys.

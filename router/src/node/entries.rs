@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use weft_api::{ApiError, EntryState, ListedEntry, Response, parse_full_name};
-use weft_gossip::{AdminError, ClusterEntry, EntryError};
+use weft_gossip::{AdminError, ClusterEntries, ClusterEntry, EntryError};
 
 use super::calls::{Attempt, Calls, Success, reject};
 use crate::api::{Failure, done};
@@ -22,6 +22,13 @@ impl Calls<'_> {
     /// Validates a change of cluster entries as a whole, and gossips the entries that differ.
     pub(super) fn set_cluster_entries(&mut self, texts: &[String]) -> Attempt {
         let mut entries = decode(texts)?;
+        // This comes first, because parsed policies take many times their size.
+        if !ClusterEntries::could_hold(&entries) {
+            return reject(format!(
+                "{}: apply fewer or smaller policies",
+                EntryError::Full
+            ));
+        }
         self.check_is_admin()?;
         self.wait_for_sync()?;
 

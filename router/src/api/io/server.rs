@@ -9,11 +9,13 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use axum::extract::{DefaultBodyLimit, State, rejection::BytesRejection};
-use axum::http::{StatusCode, header::CONTENT_TYPE};
+use axum::body::{Body, Bytes, HttpBody as _, to_bytes};
+use axum::http::StatusCode;
+use axum::http::header::{CONNECTION, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response as HttpResponse};
 use axum::routing::{get, post};
-use axum::{Router, body::Bytes};
+use axum::{Router, extract::State, middleware::map_response};
+use futures_util::StreamExt as _;
 use nix::sys::socket::SockType;
 use tokio::sync::{mpsc, oneshot};
 use tokio::{net::UnixListener, time::timeout};
@@ -26,13 +28,13 @@ use cni_times::CniTimes;
 
 /// The maximum number of concurrent API connections. Further connections wait in the listen
 /// backlog.
-const API_CONNECTIONS: usize = 64;
+const API_CONNECTIONS: usize = 256;
 /// The maximum lifetime of an API connection. It must exceed every `Request::client_timeout`, or
 /// the server would cut off a call that is still waiting.
 const API_LIFETIME: Duration = Duration::from_secs(3_700);
 /// The maximum size of a request body, in bytes. Only the network policies of a large cluster
 /// approach it.
-const LARGEST_REQUEST: usize = 64 << 20;
+const LARGEST_REQUEST: usize = 48 << 20;
 
 /// The API server, with a bound socket. It accepts connections once [`Self::serve`] is called.
 #[derive(Debug)]
@@ -62,10 +64,7 @@ impl Api {
         self.file.keep_directories();
         let end = calls.clone();
         let router = Router::new()
-            .route(
-                CALL_PATH,
-                post(call).layer(DefaultBodyLimit::max(LARGEST_REQUEST)),
-            )
+            .route(CALL_PATH, post(call))
             .route(
                 "/v1/status",
                 get(|calls: CallQueue| document(calls, Request::Status)),
@@ -74,6 +73,10 @@ impl Api {
                 "/v1/report",
                 get(|calls: CallQueue| document(calls, Request::Report)),
             )
+            // A connection that is kept alive would hold its place for its whole lifetime.
+            .layer(map_response(|response: HttpResponse| async {
+                ([(CONNECTION, "close")], response)
+            }))
             .with_state(calls);
         let listener = Bounded::new(self.listener, API_CONNECTIONS, API_LIFETIME);
         // axum's serve never fails.
@@ -87,10 +90,8 @@ impl Api {
 pub(crate) type CallQueue = State<mpsc::Sender<IncomingCall>>;
 
 /// `POST /v1/call`.
-async fn call(State(calls): CallQueue, body: Result<Bytes, BytesRejection>) -> HttpResponse {
-    let request = body
-        .map_err(|rejection| ApiError::undecodable(rejection.body_text()))
-        .and_then(|body| Request::from_json(&body));
+async fn call(State(calls): CallQueue, body: Body) -> HttpResponse {
+    let request = read(body).await.and_then(|body| Request::from_json(&body));
     let result = match request {
         Ok(request) if request.needs_descriptors() => Err(ApiError::usage(
             "this request requires namespace file descriptors; send it to the attach socket",
@@ -99,6 +100,22 @@ async fn call(State(calls): CallQueue, body: Result<Bytes, BytesRejection>) -> H
         Err(error) => Err(error),
     };
     respond(result, Answer::to_json)
+}
+
+async fn read(body: Body) -> Result<Bytes, ApiError> {
+    let limit = LARGEST_REQUEST >> 20;
+    let refusal = || {
+        ApiError::usage(format!(
+            "the request is larger than the limit of {limit} MiB"
+        ))
+    };
+    if body.size_hint().lower() > LARGEST_REQUEST as u64 {
+        // Most clients read the response only once they have sent everything.
+        tokio::spawn(body.into_data_stream().count());
+        return Err(refusal());
+    }
+    // The other cause of an error is a client that has gone.
+    to_bytes(body, LARGEST_REQUEST).await.map_err(|_| refusal())
 }
 
 /// `GET /v1/status` and `GET /v1/report`, for clients such as curl.

@@ -2,7 +2,8 @@
 
 use std::{io::Write as _, os::unix::net::UnixStream as Blocking};
 
-use tokio::{io::AsyncWriteExt, net::UnixStream, task::spawn_blocking};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::{net::UnixStream, task::spawn_blocking};
 use weft_api::Client;
 
 use super::*;
@@ -202,4 +203,40 @@ async fn the_server_survives_malformed_requests() {
         ask_blocking(&client, Request::Hide).await,
         Ok(Response::Done(vec![]))
     );
+}
+
+#[tokio::test]
+async fn a_client_that_sends_too_much_learns_the_limit() {
+    let dir = Directory::new();
+    let (_client, _calls, _server) = api(&dir);
+    let mut stream = UnixStream::connect(dir.path().join("weft.sock"))
+        .await
+        .unwrap();
+    let body = vec![b' '; LARGEST_REQUEST + 1];
+    let head = format!(
+        "POST {CALL_PATH} HTTP/1.1\r\nContent-Length: {}\r\n\r\n",
+        body.len()
+    );
+    stream.write_all(head.as_bytes()).await.unwrap();
+    stream.write_all(&body).await.unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    assert!(response.contains("limit of 48 MiB"), "{response}");
+}
+
+#[tokio::test]
+async fn a_connection_is_not_kept_alive() {
+    let dir = Directory::new();
+    let (_client, _calls, _server) = api(&dir);
+    let mut stream = UnixStream::connect(dir.path().join("weft.sock"))
+        .await
+        .unwrap();
+    stream.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
+    let mut response = String::new();
+    let closed = timeout(
+        Duration::from_secs(30),
+        stream.read_to_string(&mut response),
+    );
+    closed.await.unwrap().unwrap();
+    assert!(response.starts_with("HTTP/1.1 404"), "{response}");
 }
