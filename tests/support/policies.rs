@@ -13,10 +13,12 @@
 
 pub mod file;
 pub mod firewall;
+pub mod kube;
 pub mod probe;
 pub mod reference;
 pub mod situation;
 
+pub use kube::Kube;
 pub use probe::Prober;
 pub use reference::{allowed, sides};
 pub use situation::{PODS, PORTS, Situation, cluster};

@@ -13,8 +13,7 @@ use weft_policy::ContainerLabels;
 
 use crate::{
     ApiError, Attachment, CniAdd, CniLease, CniName, Descriptors, DockerAttach, DockerHeartbeat,
-    Namespace, PodAddresses, PolicyUpdate, Problem, Registration, Sensitive, SentPolicies,
-    ServiceAddress,
+    Namespace, PodAddresses, PolicyUpdate, Problem, Registration, Sensitive, ServiceAddress,
 };
 
 /// Longest timeout of any request, in milliseconds: one hour.
@@ -309,21 +308,6 @@ pub enum Request {
     /// Change the Kubernetes network policies or their pods. Answered with `Response::Done`: once
     /// new policies are enforced, and otherwise at once.
     UpdatePolicies(Box<PolicyUpdate>),
-    /// Like `UpdatePolicies`, but replaces everything, and lists every pod singly instead of
-    /// grouping remote pods that no policy can tell apart.
-    SetPolicies {
-        /// The policies, with all pods of the cluster. The router adds the addresses that gossip
-        /// has.
-        policies: SentPolicies,
-        /// The UIDs of the local pods that may start. A pod is listed once `policies` includes
-        /// every policy that was created before the pod.
-        #[serde(default)]
-        confirmed: BTreeSet<String>,
-        /// The nodes, each with its router and its pods. Only that router can announce the address
-        /// of such a pod.
-        #[serde(default, skip_serializing_if = "Vec::is_empty")]
-        nodes: Vec<weft_policy::Node>,
-    },
     /// Replace the list of problems reported by `weft-kube`. The list is lost when the router
     /// restarts. Answered with `Response::Done`.
     SetProblems {

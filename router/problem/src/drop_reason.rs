@@ -89,8 +89,6 @@ drop_reasons! {
                                          lead there",
     NotARouter = "not-a-router": "between two NICs, while net.ipv4.ip_forward is 0",
     NoExternalAccess = "no-external-access": "no external access",
-    UnknownEgressClient = "unknown-egress-client": "to an egress VIP, from an unknown remote \
-                                                    container; now counted as `not-an-exit`",
     PortNotPublished = "port-not-published": "nothing is published at this port",
     SnatAddress = "snat-address": "from or to this host, at the address that is reserved for the \
                                    clients of VIPs",

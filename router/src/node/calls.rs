@@ -156,16 +156,6 @@ impl Calls<'_> {
             Request::Found { force } => self.found(*force),
             Request::Prime { .. } => self.prime(),
             Request::UpdatePolicies(update) => self.update_policies(update),
-            Request::SetPolicies {
-                policies,
-                confirmed,
-                nodes,
-            } => self.update_policies(&PolicyUpdate {
-                policies: Some(policies.clone()),
-                nodes: nodes.clone(),
-                confirmed: confirmed.clone(),
-                ..PolicyUpdate::default()
-            }),
             Request::SetProblems { problems } => Ok(self.set_problems(problems)),
             Request::SetApiServers { addresses } => {
                 let addresses = addresses.iter().copied().collect();

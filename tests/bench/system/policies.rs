@@ -4,8 +4,8 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use anyhow::{Context, Result};
 use serde_json::json;
-use weft_api::{Client, Request};
 use weft_policy::{Kind, Object, Objects, Pod, labels};
+use weft_tests::policies::Kube;
 
 use crate::stage::Stage;
 
@@ -51,14 +51,9 @@ pub(super) fn enforce(stage: &Stage, count: usize) -> Result<()> {
         policies: (0..count).map(policy).collect(),
         ..Objects::default()
     };
-    let request = Request::SetPolicies {
-        policies: objects.resolve().into(),
-        confirmed: [].into(),
-        nodes: Vec::new(),
-    };
     for host in &stage.hosts {
-        Client::new(host.socket())
-            .call(&request)
+        Kube::default()
+            .send(host, &objects)
             .with_context(|| format!("policies on {}", host.name()))?;
     }
     Ok(())

@@ -18,6 +18,7 @@ use weft_api::{Client, Request, Response};
 use weft_policy::Policies;
 use weft_tests::deadline::until_true;
 use weft_tests::host::{attach_each, binary, mesh};
+use weft_tests::policies::kube;
 use weft_tests::process::Process;
 use weft_tests::timing::Mode;
 use weft_tests::traffic::{Pinger, wait_reaches};
@@ -89,12 +90,7 @@ impl Cluster {
             containers: attach_each(fabric, &hosts)?,
             hosts,
         };
-        let policies = Policies::default().into();
-        cluster.call(&Request::SetPolicies {
-            policies,
-            confirmed: [].into(),
-            nodes: Vec::new(),
-        })?;
+        cluster.call(&kube::replace(Policies::default()))?;
         fs::write(
             cluster.path("weft.toml"),
             format!("peers = [\"{}\"]\n", cluster.hosts[0].address()),

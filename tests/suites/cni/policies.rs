@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
-use weft_api::{Client, Request};
+use weft_api::{Client, PolicyUpdate, Request};
 use weft_policy::{Kind, Node, Object, Objects, Pod, labels};
 use weft_tests::cni::{Attachment, addresses, network, runtime};
 use weft_tests::deadline::until_true;
@@ -75,11 +75,11 @@ fn enforce(hosts: &[Host], kind: Kind, spec: Value) -> Result<()> {
             pods: [format!("shop/{pod}")].into(),
         });
     }
-    let request = Request::SetPolicies {
-        policies: objects.resolve().into(),
-        confirmed: [].into(),
+    let request = Request::UpdatePolicies(Box::new(PolicyUpdate {
+        policies: Some(objects.resolve().into()),
         nodes,
-    };
+        ..PolicyUpdate::default()
+    }));
     Client::new(hosts[0].socket()).call(&request)?;
     Ok(())
 }

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use serde_json::json;
-use weft_api::{Client, Request};
+use weft_api::Client;
 use weft_policy::{Kind, Object, Objects, Pod, Policies, labels};
 use weft_tests::policies::probe::Reached;
-use weft_tests::policies::{PORTS, Prober, Situation, allowed, cluster};
+use weft_tests::policies::{Kube, PORTS, Prober, Situation, allowed, cluster, kube};
 use weft_tests::timing::median;
 use weft_tests::traffic::reaches;
 use weft_tests::{Container, Fabric, Host, deadline, ensure_in_time, host, scenario};
@@ -17,6 +17,7 @@ use weft_tests::{Container, Fabric, Host, deadline, ensure_in_time, host, scenar
 /// Nine containers on two hosts, which act as the pods of the generated situations.
 struct Cluster {
     hosts: Vec<Host>,
+    kubes: [Kube; 2],
     probers: Vec<Prober>,
     _containers: Vec<Container>,
 }
@@ -34,6 +35,7 @@ impl Cluster {
         let probers = containers.iter().map(Prober::new).collect::<Result<_>>()?;
         Ok(Self {
             hosts,
+            kubes: Default::default(),
             probers,
             _containers: containers,
         })
@@ -47,10 +49,9 @@ impl Cluster {
     }
 
     /// Sends the policies to both routers, as weft-kube does.
-    fn enforce(&self, policies: &Policies) -> Result<()> {
-        self.hosts
-            .iter()
-            .try_for_each(|host| enforce(host, policies))
+    fn enforce(&mut self, objects: &Objects) -> Result<()> {
+        let mut routers = self.kubes.iter_mut().zip(&self.hosts);
+        routers.try_for_each(|(kube, host)| kube.send(host, objects))
     }
 
     /// Probes which servers each client reaches, and waits for the expected connections.
@@ -76,18 +77,6 @@ impl Cluster {
                 .collect()
         })
     }
-}
-
-fn enforce(host: &Host, policies: &Policies) -> Result<()> {
-    let request = Request::SetPolicies {
-        policies: policies.clone().into(),
-        confirmed: [].into(),
-        nodes: Vec::new(),
-    };
-    Client::new(host.socket())
-        .call(&request)
-        .with_context(|| host.name().to_owned())?;
-    Ok(())
 }
 
 /// What the reference allows, by client.
@@ -150,7 +139,7 @@ fn differences(objects: &Objects, seen: &[Reached], expected: &[Reached]) -> Vec
 #[test]
 fn real_connections_are_what_the_policies_say_in_every_situation() -> Result<()> {
     scenario(|fabric| {
-        let cluster_of = Cluster::new(fabric)?;
+        let mut cluster_of = Cluster::new(fabric)?;
         let addresses = cluster_of.addresses();
         for seed in weft_tests::seeds(0..50) {
             let situation = Situation::new(seed, &addresses);
@@ -159,7 +148,7 @@ fn real_connections_are_what_the_policies_say_in_every_situation() -> Result<()>
                 ..cluster(&addresses)
             };
             let expected = expected(&objects);
-            cluster_of.enforce(&objects.resolve())?;
+            cluster_of.enforce(&objects)?;
             let seen = cluster_of.probe(&expected)?;
             let wrong = differences(&objects, &seen, &expected);
             ensure!(
@@ -168,7 +157,7 @@ fn real_connections_are_what_the_policies_say_in_every_situation() -> Result<()>
                 objects.policies
             );
         }
-        cluster_of.enforce(&Policies::default())?;
+        cluster_of.enforce(&Objects::default())?;
         let left = cluster_of.hosts[0].netns().filters()?;
         ensure!(
             !left.contains("weftpolicy"),
@@ -230,12 +219,14 @@ fn thousands_of_containers(fabric: &Fabric) -> Result<()> {
             .collect(),
         ..Objects::default()
     };
-    let policies = objects.resolve();
+    let client = Client::new(hosts[0].socket());
+    let is_local = |pod: &Pod| pod.addresses.contains(&here.address().into());
+    let update = Kube::default().update(&objects, is_local);
     let mut times = Vec::new();
     for _ in 0..5 {
-        enforce(&hosts[0], &Policies::default())?;
+        client.call(&kube::replace(Policies::default()))?;
         let begin = deadline::now();
-        enforce(&hosts[0], &policies)?;
+        client.call(&update)?;
         times.push(begin.elapsed());
     }
     ensure!(

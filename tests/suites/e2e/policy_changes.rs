@@ -13,9 +13,8 @@ use anyhow::{Context, Result, ensure};
 use nix::sys::socket::{setsockopt, sockopt};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
-use weft_api::{Client, Request};
 use weft_policy::{Objects, Protocol, labels};
-use weft_tests::policies::{Situation, cluster, sides};
+use weft_tests::policies::{Kube, Situation, cluster, sides};
 use weft_tests::{Container, Host, deadline, host, scenario};
 
 const PORT: u16 = 80;
@@ -93,22 +92,14 @@ fn send(
 }
 
 fn enforce(hosts: &[Host], objects: &Objects) -> Result<()> {
-    let policies = objects.resolve();
     std::thread::scope(|scope| {
         let calls: Vec<_> = hosts
             .iter()
-            .map(|host| {
-                let request = Request::SetPolicies {
-                    policies: policies.clone().into(),
-                    confirmed: [].into(),
-                    nodes: Vec::new(),
-                };
-                scope.spawn(move || Client::new(host.socket()).call(&request))
-            })
+            .map(|host| scope.spawn(|| Kube::default().send(host, objects)))
             .collect();
         calls
             .into_iter()
-            .try_for_each(|call| call.join().expect("no panic").map(drop).context("policies"))
+            .try_for_each(|call| call.join().expect("no panic").context("policies"))
     })
 }
 

@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
-use weft_api::{Client, Request};
+use weft_api::Client;
 use weft_policy::{Kind, Object, Objects, Pod, labels};
 use weft_tests::disk::Disk;
 use weft_tests::policies::file::{WEB, apply};
+use weft_tests::policies::kube;
 use weft_tests::problems::{Code, in_status, wait_problem};
 use weft_tests::traffic::{Echo, reaches, udp_round_trip, wait_reaches};
 use weft_tests::{Container, Fabric, Host, deadline, scenario};
@@ -161,14 +162,10 @@ fn thousands_of_policies_in_one_namespace_cost_only_that_namespace() -> Result<(
                     .collect(),
                 ..Objects::default()
             };
-            let (policies, before) = (objects.resolve().into(), host.running()?.cpu_time()?);
+            let (policies, before) = (objects.resolve(), host.running()?.cpu_time()?);
             // The request costs about a second of CPU time, so a starved router misses its timeout.
             // Like weft-kube, send it again.
-            let request = Request::SetPolicies {
-                policies,
-                confirmed: [].into(),
-                nodes: Vec::new(),
-            };
+            let request = kube::replace(policies);
             deadline::until("the policies are enforced", LIMIT, || {
                 Ok(Some(Client::new(host.socket()).call(&request)?))
             })?;

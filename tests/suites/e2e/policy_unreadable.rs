@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
-use weft_api::{Client, Request, SentPolicies};
+use weft_api::{Client, SentPolicies};
 use weft_gossip::{
     BootId, ClusterEntry, Entropy, Identity, Incarnation, Keyring, Mesh, MeshConfig,
 };
@@ -19,6 +19,7 @@ use weft_policy::Policies;
 use weft_router::policy::entries::AppliedPolicy;
 use weft_router::store::io::Store;
 use weft_tests::policies::file::{WEB, apply};
+use weft_tests::policies::kube;
 use weft_tests::problems::{Code, in_status, wait_ended, wait_problem};
 use weft_tests::traffic::{reaches, wait_reaches};
 use weft_tests::{Container, Host, deadline, host, scenario};
@@ -159,13 +160,7 @@ fn unreadable_policies_of_kubernetes_close_the_containers_until_readable_ones_ar
         let mut host = fabric.host("host1")?;
         let [web, front, _other] = super::policy_limits::launch(fabric, &mut host)?;
         let client = Client::new(host.socket());
-        let send = |policies| {
-            client.call(&Request::SetPolicies {
-                policies,
-                confirmed: [].into(),
-                nodes: Vec::new(),
-            })
-        };
+        let send = |policies: SentPolicies| client.call(&kube::replace(policies));
         let later = json!({"endpoints": [], "groups": [], "policies": [], "default": "deny"});
         let is_closed = || Ok(!reaches(front.netns(), web.address())?);
         wait_reaches(front.netns(), web.address(), LIMIT)?;

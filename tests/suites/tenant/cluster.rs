@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use weft_api::{Client, ErrorCode, full_name};
 use weft_policy::{Object, Objects, Pod, labels};
 use weft_tests::cni::{Attachment, network_with, runtime};
+use weft_tests::policies::Kube;
 use weft_tests::traffic::wait_reaches;
 use weft_tests::{Container, Fabric, Host, deadline, dns, host, kernel};
 
@@ -67,23 +68,18 @@ impl<'a> Cluster<'a> {
                 self.hosts[at].wait_status("is ready", SOON, |status| status["ready"] == true)?;
             }
         }
-        let policies = if self.policies.is_empty() {
-            weft_policy::Policies::default()
-        } else {
-            self.objects().resolve()
-        };
-        let request = weft_api::Request::SetPolicies {
-            policies: policies.into(),
-            confirmed: [].into(),
-            nodes: Vec::new(),
-        };
+        let objects = self.objects();
+        let updates = [0, 1].map(|at| {
+            let local = Vec::from_iter((at..SLOTS).step_by(2).map(pod_name));
+            Kube::default().update(&objects, |pod| local.contains(&pod.name))
+        });
         // These must never be refused, because the policies of all other tenants come in the same
         // call.
-        let tell = |host: &Host| {
-            let call = || Ok(Some(Client::new(host.socket()).call(&request)?));
+        let tell = |(host, request): (&Host, _)| {
+            let call = || Ok(Some(Client::new(host.socket()).call(request)?));
             deadline::until("the policies are in force", SOON, call).map(drop)
         };
-        self.watched(|| self.hosts.iter().try_for_each(tell))
+        self.watched(|| self.hosts.iter().zip(&updates).try_for_each(tell))
     }
 
     /// Watches the routers during some work, and until the bystanders have been served after it.

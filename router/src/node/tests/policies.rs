@@ -1,7 +1,7 @@
 //! Tests of network policies: when they reach the kernel, and which pods wait for them.
 
 use serde_json::json;
-use weft_api::{CniAdd, PodName, Response};
+use weft_api::{CniAdd, PodName, PolicyUpdate, Response};
 use weft_gossip::ClusterEntry;
 use weft_policy::{Kind, Object, Objects, Pod, Policies, labels};
 
@@ -87,11 +87,10 @@ fn jobs(outputs: &[Output]) -> Vec<usize> {
 
 impl Bench {
     fn set_policies(&mut self, policies: &Policies) -> CallId {
-        self.call(Request::SetPolicies {
-            policies: policies.clone().into(),
-            confirmed: [].into(),
-            nodes: Vec::new(),
-        })
+        self.call(Request::UpdatePolicies(Box::new(PolicyUpdate {
+            policies: Some(policies.clone().into()),
+            ..PolicyUpdate::default()
+        })))
     }
 
     /// Returns the reason why this connection is allowed or denied.
@@ -155,11 +154,11 @@ fn beside_weft_kube_a_pod_starts_only_when_it_is_confirmed() {
         "weft-kube has said nothing yet"
     );
     assert!(!starts(&mut bench, "static", None));
-    bench.call(Request::SetPolicies {
-        policies: Policies::default().into(),
+    bench.call(Request::UpdatePolicies(Box::new(PolicyUpdate {
+        policies: Some(Policies::default().into()),
         confirmed: ["1-1".to_owned()].into(),
-        nodes: Vec::new(),
-    });
+        ..PolicyUpdate::default()
+    })));
     assert!(
         !starts(&mut bench, "web", Some("2-2")),
         "another pod of that name may have other policies"

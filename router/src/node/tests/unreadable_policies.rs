@@ -58,9 +58,10 @@ impl Bench {
     }
 
     fn send_json(&mut self, policies: &Value) -> Vec<Output> {
-        self.call(
-            serde_json::from_value(json!({"verb": "set_policies", "policies": policies})).unwrap(),
-        );
+        self.call(Request::UpdatePolicies(Box::new(weft_api::PolicyUpdate {
+            policies: Some(serde_json::from_value(policies.clone()).unwrap()),
+            ..Default::default()
+        })));
         self.quiet()
     }
 

@@ -17,6 +17,19 @@ fn documents(name: &str) -> Result<Vec<Value>> {
         .collect()
 }
 
+/// Verbs and values that no released program sends. The golden files have them, but Weft does not.
+const RETIRED: [&str; 2] = ["set_policies", "unknown-egress-client"];
+
+fn is_current(name: &Value) -> bool {
+    RETIRED.iter().all(|retired| name != retired)
+}
+
+fn requests() -> Result<Vec<Value>> {
+    let mut requests = documents("requests.jsonl")?;
+    requests.retain(|request| is_current(&request["verb"]));
+    Ok(requests)
+}
+
 /// Returns the JSON pointer and the value of the document and of everything in it.
 fn nodes(document: &Value) -> Vec<(String, &Value)> {
     let fields = document
@@ -43,7 +56,7 @@ fn nodes(document: &Value) -> Vec<(String, &Value)> {
 
 #[test]
 fn golden_requests_are_read_and_a_client_adds_no_field_that_it_does_not_use() -> Result<()> {
-    for golden in documents("requests.jsonl")? {
+    for golden in requests()? {
         let request: Request = from_value(golden.clone()).with_context(|| golden.to_string())?;
         let written = to_value(request)?;
         ensure!(
@@ -55,8 +68,17 @@ fn golden_requests_are_read_and_a_client_adds_no_field_that_it_does_not_use() ->
 }
 
 #[test]
-fn every_verb_has_a_golden_request() -> Result<()> {
+fn the_golden_policies_of_every_request_are_read() -> Result<()> {
     let golden = documents("requests.jsonl")?;
+    for policies in golden.iter().filter_map(|one| one.get("policies")) {
+        from_value::<Option<weft_policy::Policies>>(policies.clone())?;
+    }
+    Ok(())
+}
+
+#[test]
+fn every_verb_has_a_golden_request() -> Result<()> {
+    let golden = requests()?;
     // serde lists the variants only in this error.
     let error = from_value::<Request>(json!({"verb": "?"}))
         .err()
@@ -77,9 +99,10 @@ fn every_verb_has_a_golden_request() -> Result<()> {
 
 #[test]
 fn an_unknown_field_anywhere_in_a_request_is_refused_unless_it_is_only_displayed() -> Result<()> {
-    for golden in documents("requests.jsonl")? {
-        if let Request::SetPolicies { policies, .. } = from_value(golden.clone())? {
-            ensure!(matches!(policies, SentPolicies::Readable(_)), "{golden}");
+    for golden in requests()? {
+        if let Request::UpdatePolicies(update) = from_value(golden.clone())? {
+            let is_unreadable = matches!(update.policies, Some(SentPolicies::Unreadable(_)));
+            ensure!(!is_unreadable, "{golden}");
         }
         for (pointer, _) in nodes(&golden)
             .into_iter()
@@ -96,10 +119,6 @@ fn an_unknown_field_anywhere_in_a_request_is_refused_unless_it_is_only_displayed
             later.pointer_mut(&pointer).context("it was listed")?["later"] = json!(true);
             match from_value::<Request>(later.clone()) {
                 // The router refuses these itself, so that it can report them.
-                Ok(Request::SetPolicies {
-                    policies: SentPolicies::Unreadable(_),
-                    ..
-                }) => {}
                 Ok(Request::UpdatePolicies(update))
                     if matches!(update.policies, Some(SentPolicies::Unreadable(_))) => {}
                 Ok(_) => ensure!(is_displayed, "the field is ignored: {later}"),
@@ -136,7 +155,9 @@ fn golden_responses_are_read_and_written_without_loss() -> Result<()> {
 #[test]
 fn golden_enum_values_keep_their_names() -> Result<()> {
     for golden in documents("enums.jsonl")? {
-        let values = golden["values"].clone();
+        let listed = golden["values"].as_array().context("no values")?;
+        let current = Value::from_iter(listed.iter().filter(|one| is_current(one)).cloned());
+        let values = current.clone();
         let written = match golden["enum"].as_str().unwrap_or_default() {
             "attachment-state" => to_value(from_value::<Vec<AttachmentState>>(values)?),
             "code" => to_value(from_value::<Vec<Code>>(values)?),
@@ -152,7 +173,7 @@ fn golden_enum_values_keep_their_names() -> Result<()> {
             "transport" => to_value(from_value::<Vec<Transport>>(values)?),
             other => anyhow::bail!("no enum is called {other}"),
         }?;
-        ensure!(written == golden["values"], "{golden} is now {written}");
+        ensure!(written == current, "{golden} is now {written}");
     }
     Ok(())
 }

@@ -3,9 +3,10 @@
 use std::fs;
 
 use anyhow::{Result, ensure};
-use weft_api::{Client, Request};
+use weft_api::Client;
 use weft_policy::Policies;
 use weft_tests::host::{attach_each, settle};
+use weft_tests::policies::kube;
 use weft_tests::problems::{Code, wait_ended, wait_problem};
 use weft_tests::{Host, deadline, scenario};
 
@@ -121,12 +122,7 @@ fn managed_routers_follow_a_secret_that_is_replaced_in_one_step_without_loss() -
         hosts[0].found()?;
         settle(&mut hosts)?;
         for host in &hosts {
-            let policies = Policies::default().into();
-            Client::new(host.socket()).call(&Request::SetPolicies {
-                policies,
-                confirmed: [].into(),
-                nodes: Vec::new(),
-            })?;
+            Client::new(host.socket()).call(&kube::replace(Policies::default()))?;
         }
         let pods = attach_each(fabric, &hosts)?;
 

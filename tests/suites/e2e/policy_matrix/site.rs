@@ -20,9 +20,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
-use weft_api::{Client, Request};
 use weft_policy::{Kind, Object, Objects, Pod, labels};
 use weft_tests::cni::{Attachment, Conflist, addresses, network_with, runtime};
+use weft_tests::policies::Kube;
 use weft_tests::{Container, Fabric, Host, deadline, host};
 
 use super::cells::{self, Gap};
@@ -304,14 +304,9 @@ impl<'a> Site<'a> {
             ],
             ..Objects::default()
         };
-        let request = Request::SetPolicies {
-            policies: objects.resolve().into(),
-            confirmed: [].into(),
-            nodes: Vec::new(),
-        };
         self.hosts
             .iter()
-            .try_for_each(|host| Ok(Client::new(host.socket()).call(&request).map(drop)?))
+            .try_for_each(|host| Kube::default().send(host, &objects))
     }
 
     /// Replaces `web` with a new container that has the same name and address.
