@@ -33,11 +33,6 @@ if [ -n "${ONLY_ARCHIVE:-}" ]; then
   musl=
 elif has_target "$musl"; then
   (export RUSTFLAGS="$flags" && build "$musl" cni weft-net -p weft-cni)
-elif [ "$arch" = "$(uname -m)" ] && packages/musl.sh "$work/musl" 2>"$work/musl.log"; then
-  (
-    export RUSTFLAGS="$flags" RUSTC="$work/musl/rustc" RUSTC_BOOTSTRAP=1
-    build "$musl" cni weft-net -p weft-cni -Z build-std=std,panic_abort -Z build-std-features=
-  )
 else
   echo "static.sh: Rust has no $musl; weft-net is linked with glibc" >&2
   musl='' largest=1800
