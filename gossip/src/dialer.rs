@@ -499,7 +499,7 @@ impl Dialer {
             return;
         };
         // Another router has answered there; see `address_moved`.
-        if candidate.cost == Cost::BROKEN {
+        if candidate.cost == Cost::Broken {
             return;
         }
         let delay = candidate.backoff.next(Priority::Probe, now, entropy);

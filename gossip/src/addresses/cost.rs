@@ -11,7 +11,7 @@ use super::{MeshAddresses, Nic, link_of};
 use crate::event::Connected;
 
 /// The kinds of paths, best first. The numbers are part of the protocol.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Kind {
     PrivateLan = 10,
     PublicLan = 20,
@@ -27,51 +27,98 @@ enum Kind {
     TunnelRoute = 70,
 }
 
-/// The class of a path. The lowest is the best.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Cost(pub(crate) u32);
+const KINDS: [Kind; 9] = [
+    Kind::PrivateLan,
+    Kind::PublicLan,
+    Kind::PrivateRoute,
+    Kind::PublicRoute,
+    Kind::Nat,
+    Kind::SmallMtu,
+    Kind::SmallMtuRoute,
+    Kind::Tunnel,
+    Kind::TunnelRoute,
+];
 
-impl Cost {
+/// What is known about a path that works. An earlier field counts for more than all later ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Class {
+    /// A path in a trusted subnet wins, because it allows fastpath.
+    is_untrusted: bool,
+    kind: Kind,
+    /// IPv4 wins, because the default MTU leaves no room for VXLAN over IPv6.
+    is_ipv6: bool,
+}
+
+/// The cost of a path. The lowest is the best.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Cost {
     /// A session with a router that ranks no paths, as in a cluster without a secret. No cost is
     /// lower, so the session never moves to another path.
-    pub(crate) const UNRANKED: Self = Self(0);
-    /// The lowest cost of a ranked path.
-    pub(crate) const LOWEST: Self = Self::of(Kind::PrivateLan, true);
-    /// The lowest cost of a path on which an address is translated.
-    pub(crate) const NAT: Self = Self::of(Kind::Nat, false);
+    #[default]
+    Unranked,
+    Ranked(Class),
     /// An address that is worth a dial only if no other works.
-    pub(crate) const LAST_RESORT: Self = Self(1000);
+    LastResort,
     /// A path that carries gossip but loses the containers' frames, as when only TCP is open.
-    pub(crate) const BROKEN: Self = Self(1001);
+    Broken,
+}
 
-    /// Any path in a trusted subnet beats any other, because it allows fastpath.
-    const fn of(kind: Kind, is_trusted: bool) -> Self {
-        Self(kind as u32 + if is_trusted { 0 } else { 100 })
+impl Cost {
+    /// The lowest cost of a ranked path.
+    pub(crate) const LOWEST: Self = Self::of(Kind::PrivateLan, true, false);
+    /// The lowest cost of a path on which an address is translated.
+    pub(crate) const NAT: Self = Self::of(Kind::Nat, false, false);
+
+    const fn of(kind: Kind, is_trusted: bool, is_ipv6: bool) -> Self {
+        Self::Ranked(Class {
+            is_untrusted: !is_trusted,
+            kind,
+            is_ipv6,
+        })
     }
 
-    /// Among equal paths IPv4 wins, because the default MTU leaves no room for VXLAN over IPv6.
-    fn to(self, address: IpAddr) -> Self {
-        Self(self.0 + u32::from(address.is_ipv6()))
+    /// Returns the number in the handshake. Numbers have the order of their costs.
+    pub(crate) fn to_wire(self) -> u32 {
+        match self {
+            Self::Unranked => 0,
+            Self::Ranked(class) => {
+                100 * u32::from(class.is_untrusted) + class.kind as u32 + u32::from(class.is_ipv6)
+            }
+            Self::LastResort => 1000,
+            Self::Broken => 1001,
+        }
     }
 
-    /// Whether the path is known to work, and to take no tunnel.
+    /// A number that this version does not know counts as the next higher cost.
+    pub(crate) fn from_wire(number: u32) -> Self {
+        let classes = [(true, false), (true, true), (false, false), (false, true)]
+            .map(|(is_trusted, is_ipv6)| KINDS.map(|kind| Self::of(kind, is_trusted, is_ipv6)));
+        let all = classes
+            .into_iter()
+            .flatten()
+            .chain([Self::Unranked, Self::LastResort]);
+        let higher = all.filter(|cost| cost.to_wire() >= number);
+        higher.min().unwrap_or(Self::Broken)
+    }
+
+    /// Whether the path is known to work, and to take no tunnel. A small MTU is no proof of one.
     pub(crate) fn avoids_tunnels(self) -> bool {
-        (Self::LOWEST..Self::LAST_RESORT).contains(&self) && self.0 % 100 < Kind::Tunnel as u32
+        matches!(self, Self::Ranked(class) if class.kind < Kind::Tunnel)
     }
 
     pub(crate) fn is_untrusted_tunnel(self) -> bool {
-        (Self::of(Kind::Tunnel, false)..Self::LAST_RESORT).contains(&self)
+        matches!(self, Self::Ranked(class) if class.is_untrusted && class.kind >= Kind::Tunnel)
     }
 
     /// Combines the costs of a session's two ends.
     pub(crate) fn of_session(ours: Self, theirs: Self, is_translated: bool) -> Self {
-        if ours.min(theirs) == Self::UNRANKED {
-            return Self::UNRANKED;
+        if ours.min(theirs) == Self::Unranked {
+            return Self::Unranked;
         }
         // A NAT shows only when the views of both ends are compared, so neither cost includes it.
         let lowest = if is_translated { Self::NAT } else { ours };
         // The cap keeps a working session ahead of a broken one, whatever the peer states.
-        ours.max(theirs).max(lowest).min(Self::LAST_RESORT)
+        ours.max(theirs).max(lowest).min(Self::LastResort)
     }
 }
 
@@ -79,19 +126,17 @@ impl Cost {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Rank {
     /// The cost, lowered if the path is named.
-    preference: u32,
+    preference: Cost,
     cost: Cost,
 }
 
 impl Rank {
-    /// A named path beats every discovered one, but a named tunnel beats only other tunnels.
+    /// A named path beats every discovered one, but one that may be a tunnel beats only its like.
     pub(crate) fn new(cost: Cost, is_named: bool) -> Self {
-        let preference = if !is_named || cost >= Cost::LAST_RESORT {
-            cost.0
-        } else if cost.0 % 100 >= Kind::SmallMtu as u32 {
-            cost.0.min(Cost::of(Kind::SmallMtu, false).0 - 1)
-        } else {
-            0
+        let preference = match cost {
+            Cost::Ranked(class) if is_named && class.kind >= Kind::SmallMtu => cost.min(Cost::NAT),
+            Cost::Ranked(_) if is_named => Cost::Unranked,
+            Cost::Ranked(_) | Cost::Unranked | Cost::LastResort | Cost::Broken => cost,
         };
         Self { preference, cost }
     }
@@ -100,15 +145,16 @@ impl Rank {
 impl fmt::Display for Cost {
     /// Names the kind of path.
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let name = match self.0 % 100 {
-            kind if kind >= Kind::SmallMtu as u32 => "tunnel",
-            kind if kind >= Kind::Nat as u32 => "nat",
-            kind if kind >= Kind::PublicRoute as u32 => "public-route",
-            kind if kind >= Kind::PrivateRoute as u32 => "private-route",
-            kind if kind >= Kind::PrivateLan as u32 => "lan",
-            _ => "unranked",
+        let Self::Ranked(class) = self else {
+            return formatter.write_str("unranked");
         };
-        formatter.write_str(name)
+        formatter.write_str(match class.kind {
+            Kind::PrivateLan | Kind::PublicLan => "lan",
+            Kind::PrivateRoute => "private-route",
+            Kind::PublicRoute => "public-route",
+            Kind::Nat => "nat",
+            Kind::SmallMtu | Kind::SmallMtuRoute | Kind::Tunnel | Kind::TunnelRoute => "tunnel",
+        })
     }
 }
 
@@ -135,7 +181,11 @@ impl LocalNics {
         let nic = link_of(&self.all, connected.local_ip().unwrap_or(remote));
         let is_on_link = nic.is_some_and(|nic| nic.address.contains(&remote));
         let kind = kind(nic, remote, is_on_link);
-        Cost::of(kind, nic.is_some_and(|nic| nic.is_trusted)).to(remote)
+        Cost::of(
+            kind,
+            nic.is_some_and(|nic| nic.is_trusted),
+            remote.is_ipv6(),
+        )
     }
 
     /// Returns the addresses of a peer with their estimated costs.
@@ -155,7 +205,7 @@ impl LocalNics {
             .iter()
             .any(|nic| nic.address.addr().is_ipv4() == address.is_ipv4());
         if is_own || !has_family || (self.is_bound && ours.is_none()) {
-            return Cost::LAST_RESORT;
+            return Cost::LastResort;
         }
 
         let kind = kind(theirs, address, ours.is_some());
@@ -167,7 +217,7 @@ impl LocalNics {
         if kind == Kind::PublicRoute && address.is_ipv4() && !is_trusted && self.is_behind_nat() {
             return Cost::NAT;
         }
-        Cost::of(kind, is_trusted).to(address)
+        Cost::of(kind, is_trusted, address.is_ipv6())
     }
 
     /// Whether the host has IPv4, but no address at which the internet reaches it.
@@ -200,6 +250,41 @@ fn kind(nic: Option<&Nic>, remote: IpAddr, is_on_link: bool) -> Kind {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Every number that a router of protocol version 12 may send.
+    fn numbers() -> Vec<u32> {
+        let kinds = [10, 20, 30, 40, 50, 54, 56, 60, 70];
+        let ranked = [0, 1, 100, 101].map(|extra| kinds.map(|kind| kind + extra));
+        [&ranked.concat()[..], &[0, 1000, 1001]].concat()
+    }
+
+    #[test]
+    fn costs_have_the_order_of_their_numbers() {
+        for number in numbers() {
+            assert_eq!(Cost::from_wire(number).to_wire(), number);
+        }
+        assert!((0..1100).chain([u32::MAX]).map(Cost::from_wire).is_sorted());
+        assert_eq!(Cost::from_wire(1), Cost::LOWEST);
+    }
+
+    #[test]
+    fn a_name_puts_a_path_first_but_a_tunnel_only_before_other_tunnels() {
+        let rank = |(number, is_named)| Rank::new(Cost::from_wire(number), is_named);
+        let best_first = [
+            (10, true),
+            (150, true),
+            (10, false),
+            (60, true),
+            (110, false),
+            (150, false),
+            (154, true),
+            (171, true),
+            (154, false),
+            (1000, true),
+            (1001, true),
+        ];
+        assert!(best_first.map(rank).is_sorted_by(|one, next| one < next));
+    }
 
     #[test]
     fn a_router_that_is_bound_to_a_tunnel_leaves_an_address_beyond_it() {

@@ -163,10 +163,10 @@ impl Connector {
             cost: if self.ranks_paths() {
                 self.nics.cost_of(&connected)
             } else {
-                Cost::UNRANKED
+                Cost::Unranked
             },
             replaces_broken: key.and_then(|key| self.dialer.session_cost(key))
-                == Some(Cost::BROKEN),
+                == Some(Cost::Broken),
             is_named: key.is_some_and(|key| self.dialer.is_named(key)),
         };
 

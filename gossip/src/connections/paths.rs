@@ -46,7 +46,7 @@ pub(super) enum Frames {
     Pass,
     /// They are being lost. Unless they pass again by this deadline, the path becomes `Broken`.
     Lost(Instant),
-    /// The session ranks as `Cost::BROKEN`, so that one on another path replaces it.
+    /// The session ranks as `Cost::Broken`, so that one on another path replaces it.
     Broken,
 }
 
@@ -79,7 +79,7 @@ impl Link {
     /// Whether this session must be better than `active` to replace it. An unranked one follows the
     /// latest dial.
     fn is_rival_of(&self, active: &Self) -> bool {
-        self.cost != Cost::UNRANKED && !self.has_same_path(active)
+        self.cost != Cost::Unranked && !self.has_same_path(active)
     }
 
     pub(super) fn rank(&self) -> Rank {
@@ -93,9 +93,9 @@ impl Link {
 
     fn current_cost(&self) -> Cost {
         if self.frames == Frames::Broken {
-            Cost::BROKEN
+            Cost::Broken
         } else if self.probation.is_some() {
-            Cost::LAST_RESORT
+            Cost::LastResort
         } else {
             self.cost
         }
@@ -300,7 +300,7 @@ impl Connections {
             return;
         };
         // An unranked session never moves to another path.
-        if link.cost == Cost::UNRANKED {
+        if link.cost == Cost::Unranked {
             return;
         }
 

@@ -95,7 +95,7 @@ impl Dialer {
         let shows_port =
             session.is_from_spare_port && (self.is_in_use(key) || !session.outranks_discovered());
         let is_public = key.is_public() && candidate.ip(key).is_some_and(|ip| ip.is_ipv4());
-        let is_free = candidate.attempt.is_none() && candidate.cost != Cost::BROKEN;
-        is_public && is_free && session.cost != Cost::UNRANKED && (avoids_nat || shows_port)
+        let is_free = candidate.attempt.is_none() && candidate.cost != Cost::Broken;
+        is_public && is_free && session.cost != Cost::Unranked && (avoids_nat || shows_port)
     }
 }

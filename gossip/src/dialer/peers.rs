@@ -104,7 +104,7 @@ impl Peer {
             self.stays_until = Some(now + UNNAMED_GRACE);
         }
         if is_worse {
-            let loses_only_frames = new.cost == Cost::BROKEN;
+            let loses_only_frames = new.cost == Cost::Broken;
             let hold_down = self.damping.fail(old.address, loses_only_frames, now);
             let hold_down_secs = hold_down.as_secs();
             let reason = if loses_only_frames {
@@ -115,7 +115,7 @@ impl Peer {
             tracing::info!(%peer, address = %old.address, reason, hold_down_secs, "path failed");
         }
         if new.address != old.address {
-            let reason = if !had_session || is_worse || old.cost == Cost::BROKEN {
+            let reason = if !had_session || is_worse || old.cost == Cost::Broken {
                 "the previous path has failed"
             } else if new.outranks_discovered() && !old.outranks_discovered() {
                 "its address was named"
@@ -192,7 +192,7 @@ impl Dialer {
         for key in after.into_iter().filter(|key| !before.contains(key)) {
             let new = Candidate {
                 peer: Some(peer),
-                cost: Cost::LAST_RESORT,
+                cost: Cost::LastResort,
                 ..Candidate::default()
             };
             self.candidates.insert(key, new);
@@ -235,7 +235,7 @@ impl Dialer {
     /// `dial_in_order`, in which its cost puts it behind the others.
     pub(crate) fn address_moved(&mut self, key: &Key) {
         if let Some(candidate) = self.end_attempt(key) {
-            candidate.cost = Cost::BROKEN;
+            candidate.cost = Cost::Broken;
         }
     }
 
@@ -368,7 +368,7 @@ impl Dialer {
         // The address in use is dialled only to tell the peer that it is named.
         let adds_name = is_named && !session.is_named;
         // An unranked session must stay on its network (`Connector::ranks_paths`).
-        if (self.is_in_use(key) && !adds_name) || session.cost == Cost::UNRANKED {
+        if (self.is_in_use(key) && !adds_name) || session.cost == Cost::Unranked {
             return None;
         }
 

@@ -192,7 +192,7 @@ fn a_target_of_a_connected_peer_is_dialled_only_if_it_is_cheaper() {
 
     let worse = Path {
         address: address(3).ip(),
-        cost: Cost::LAST_RESORT,
+        cost: Cost::LastResort,
         ..within_site()
     };
     dialer.peer_connected(higher(), worse, &mut entropy(), start);
@@ -216,7 +216,7 @@ fn the_last_used_address_goes_first_and_a_silent_one_holds_up_no_other() {
     dialer.set_last_used(higher(), dial_target(7));
     dialer.learn(
         higher(),
-        &[listed(8), (dial_target(9), Cost(1))],
+        &[listed(8), (dial_target(9), Cost::LOWEST)],
         false,
         &mut entropy(),
         start,
@@ -326,7 +326,7 @@ fn a_silent_gateway_is_only_probed_unless_it_is_the_target_of_a_site_that_is_cut
     };
     for (gateway, pause) in [("quic://192.0.2.1", 20), ("quic://10.0.0.1", 480)] {
         let mut dialer = Dialer::new(lower());
-        let addresses = [(gateway.parse().unwrap(), Cost(1))];
+        let addresses = [(gateway.parse().unwrap(), Cost::LOWEST)];
         dialer.learn(higher(), &addresses, false, &mut entropy(), start);
         assert_eq!(
             settle(&mut dialer),
@@ -411,7 +411,7 @@ fn peers_behind_one_nat_do_not_delay_a_lookup() {
     let mut dialer = Dialer::new(lower());
     let outside = PeerName::from_u64(52);
     let private_path = Path {
-        cost: Cost(110),
+        cost: Cost::from_wire(110),
         ..path()
     };
     for peer in (2..=52).map(PeerName::from_u64) {
@@ -484,7 +484,7 @@ fn a_restarted_gateway_awaits_a_silent_line_but_backs_off_with_a_wrong_secret() 
 #[test]
 fn a_relayed_gateway_that_moves_to_this_site_is_dialled_over_the_tunnel() {
     let now = origin();
-    let tunnel = Cost(160);
+    let tunnel = Cost::from_wire(160);
     assert!(tunnel.is_untrusted_tunnel());
     let mut dialer = Dialer::new(lower());
     dialer.prefer_relay(higher(), true, now);

@@ -26,7 +26,7 @@ impl Schema for Introduction {
             local: self.path.local.to_wire(),
             observed: self.path.observed.to_wire(),
             observed_port: self.path.observed_port.to_wire(),
-            cost: self.path.cost.0,
+            cost: self.path.cost.to_wire(),
             replaces_broken: self.path.replaces_broken,
             is_named: self.path.is_named,
         }
@@ -49,7 +49,7 @@ impl Schema for Introduction {
                 local: Schema::from_wire(wire.local)?,
                 observed: Schema::from_wire(wire.observed)?,
                 observed_port: Schema::from_wire(wire.observed_port)?,
-                cost: Cost(wire.cost),
+                cost: Cost::from_wire(wire.cost),
                 replaces_broken: wire.replaces_broken,
                 is_named: wire.is_named,
             },
