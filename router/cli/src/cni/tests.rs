@@ -26,6 +26,10 @@ impl Bench {
                 stay: false,
                 when: None,
                 bridge: "weft".parse().unwrap(),
+                logging: log::LogFlags {
+                    log: "info".parse().unwrap(),
+                    log_format: log::Format::Text,
+                },
             },
             dir,
         }
