@@ -1,5 +1,5 @@
-//! Suggests the right command for an unknown word: a typo, or a command of another tool (Tailscale,
-//! `wg`, Docker, `kubectl`, Cilium, `tcpdump` or Weave).
+//! Suggests the right command for an unknown word: a typo, a command of Weave, or a task whose
+//! command `--help` does not make plain.
 
 pub(super) mod weave;
 
@@ -17,11 +17,6 @@ const KNOWN_WORDS: &[(&str, &str, &str)] = &[
     ),
     (
         "weft",
-        "login add",
-        "`weft join -` joins a cluster, or `weft peer add HOST` if the router is running",
-    ),
-    (
-        "weft",
         "down stop kill shutdown",
         "stop the router with `systemctl stop weft`, Ctrl-C or `kill PID`; containers keep their \
          addresses",
@@ -34,49 +29,9 @@ const KNOWN_WORDS: &[(&str, &str, &str)] = &[
     ),
     (
         "weft",
-        "leave logout",
-        "`weft uninstall` leaves the cluster permanently",
-    ),
-    (
-        "weft",
-        "show info health stats top",
-        "`weft status` shows the router's health",
-    ),
-    (
-        "weft",
         "ps ls list containers pods endpoint inspect ip whois",
         "`weft status attachments` lists local containers, and `weft status names` lists named \
          containers on all hosts",
-    ),
-    (
-        "weft",
-        "get describe",
-        "try `weft status peers` or `weft status attachments`",
-    ),
-    (
-        "weft",
-        "peers nodes node hosts members",
-        "`weft peer list` lists the other hosts",
-    ),
-    (
-        "weft",
-        "netcheck check diagnose debug test",
-        "`weft doctor` checks this host and the path to every peer",
-    ),
-    (
-        "weft",
-        "connectivity",
-        "`weft connectivity-test` checks a Kubernetes cluster",
-    ),
-    (
-        "weft",
-        "genkey genpsk keygen",
-        "`weft secret generate` creates a cluster secret",
-    ),
-    (
-        "weft",
-        "pubkey",
-        "hosts join with `weft token`, and exchange public keys automatically",
     ),
     (
         "weft",
@@ -86,58 +41,8 @@ const KNOWN_WORDS: &[(&str, &str, &str)] = &[
     ),
     (
         "weft",
-        "monitor watch observe",
-        "`weft events` streams live events",
-    ),
-    (
-        "weft",
-        "sysdump bugreport bugtool dump",
-        "`weft report` collects everything for a bug report",
-    ),
-    (
-        "weft",
-        "tcpdump sniff pcap",
-        "`weft capture` captures container traffic",
-    ),
-    (
-        "weft",
-        "traceroute trace",
-        "`weft ping HOST` shows the path to a host",
-    ),
-    (
-        "weft",
-        "ui web dashboard",
-        "`weft map` shows the topology in the browser",
-    ),
-    (
-        "weft",
-        "apply",
-        "`weft policy apply FILE` applies network policies",
-    ),
-    (
-        "weft",
-        "rm remove delete disconnect",
-        "use `weft detach NAME` for a container, or `weft peer remove NAME` for a dead host",
-    ),
-    (
-        "weft",
         "set showconf setconf",
         "the config file is /etc/weft/weft.toml; its keys are the flags in `weft launch --help`",
-    ),
-    (
-        "weft",
-        "ingress service vip funnel",
-        "`weft publish 192.0.2.50:443 web:8443` publishes containers on a virtual IP (VIP)",
-    ),
-    (
-        "weft",
-        "unpublish",
-        "use `weft publish --remove 192.0.2.50:443`",
-    ),
-    (
-        "weft",
-        "exec",
-        "`ip netns exec NAME COMMAND` runs a command in a container",
     ),
     (
         "weft",
@@ -151,70 +56,9 @@ const KNOWN_WORDS: &[(&str, &str, &str)] = &[
     ),
     (
         "peer",
-        "ls show get status",
-        "`weft peer list` lists the other hosts",
-    ),
-    (
-        "peer",
         "rm del delete",
         "use `weft peer forget ADDRESS` to stop dialling, or `weft peer remove NAME` for a dead \
          host",
-    ),
-    (
-        "policy",
-        "ls list get describe",
-        "`weft policy show` lists the policies",
-    ),
-    (
-        "policy",
-        "add create import",
-        "use `weft policy apply FILE`",
-    ),
-    (
-        "policy",
-        "rm del delete",
-        "`weft policy remove NAME` removes one policy, and `weft policy remove --all` every one",
-    ),
-    (
-        "policy",
-        "dump save backup",
-        "`weft policy export` prints the policies as YAML",
-    ),
-    (
-        "apply",
-        "--name",
-        "a policy is identified by the namespace and name in its metadata",
-    ),
-    (
-        "peer",
-        "revoke expel ban",
-        "`weft peer remove HOST` on an admin locks a host out",
-    ),
-    ("remove", "--silent", "use --unreachable"),
-    (
-        "token",
-        "new create generate",
-        "`weft token` alone prints a new token",
-    ),
-    (
-        "token",
-        "rm remove delete",
-        "`weft token revoke ID` closes a token",
-    ),
-    (
-        "secret",
-        "new create gen",
-        "`weft secret generate` creates a cluster secret",
-    ),
-    (
-        "capture",
-        "-i --interface",
-        "`weft capture` covers all containers; use `weft capture --container NAME` to select one",
-    ),
-    (
-        "events",
-        "-f --follow -w --watch",
-        "`weft events` always streams until Ctrl-C",
     ),
     (
         "launch",
@@ -233,7 +77,6 @@ const KNOWN_WORDS: &[(&str, &str, &str)] = &[
         "--resume",
         "leave it out: the targets from `weft peer add HOST` are always kept",
     ),
-    ("attach", "--group", "use --namespace"),
     ("attach", "--ip", "use --address"),
 ];
 
@@ -336,7 +179,6 @@ mod tests {
             .chain(weave::WORDS)
             .flat_map(|(_, _, hint)| hint.split('`'));
         for line in quoted.filter(|line| line.starts_with("weft ")) {
-            let line = line.replace("revoke ID", "revoke 5f1c09a2b7e4-3");
             if let Err(error) = command().try_get_matches_from(line.split(' ')) {
                 assert_eq!(error.kind(), ErrorKind::DisplayHelp, "{line}: {error}");
             }
