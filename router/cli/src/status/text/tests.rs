@@ -52,7 +52,6 @@ pub(crate) fn status() -> Status {
         address: None,
         relay_reason: None,
         bridge_addresses: vec![[10, 47, 255, 0].into()],
-        snat_addresses: Vec::new(),
         exposed: true,
         version: Some("0.1.0".to_owned()),
         name: name.to_owned(),
@@ -101,6 +100,7 @@ pub(crate) fn status() -> Status {
         ready: true,
         peer: ThisPeer {
             bridge_addresses: Vec::new(),
+            snat_addresses: Vec::new(),
             name: "8c1f0a3be27d9954".to_owned(),
             nickname: "host1".to_owned(),
             role: Role::Admin,
