@@ -10,24 +10,28 @@ use std::time::Duration;
 use axum::serve::Listener;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
-use tokio::time::{Instant, Sleep, sleep};
+use tokio::time::{Instant, Sleep, sleep, timeout};
 
 /// How long a new connection may take to send its first byte.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long connections that have sent nothing may keep a new one waiting.
+const PATIENCE: Duration = Duration::from_millis(500);
 
 /// What happens to a new connection when the limit is reached.
 enum Limit {
-    /// The new connection waits in the listen backlog until another connection closes.
+    /// The new connection waits in the listen backlog until another connection closes. After
+    /// [`PATIENCE`], those that have sent nothing are closed.
     Wait(Arc<Semaphore>),
-    /// The oldest connection is closed, so that idle clients cannot lock others out. Holds the
-    /// limit and one sender per open connection; dropping a sender closes its connection.
-    EndOldest(usize, VecDeque<oneshot::Sender<()>>),
+    /// The oldest connection is closed, so that idle clients cannot lock others out.
+    EndOldest(usize),
 }
 
 /// A listener with a limited number of connections.
 pub struct Bounded<L> {
     listener: L,
     limit: Limit,
+    /// The connections that may be evicted, oldest first. Dropping a sender closes its connection.
+    evictable: VecDeque<oneshot::Sender<()>>,
     lifetime: Duration,
 }
 
@@ -37,6 +41,7 @@ impl<L> Bounded<L> {
         Self {
             listener,
             limit: Limit::Wait(Arc::new(Semaphore::new(connections))),
+            evictable: VecDeque::new(),
             lifetime,
         }
     }
@@ -45,26 +50,22 @@ impl<L> Bounded<L> {
     pub fn ending_oldest(listener: L, connections: usize, lifetime: Duration) -> Self {
         Self {
             listener,
-            limit: Limit::EndOldest(connections, VecDeque::new()),
+            limit: Limit::EndOldest(connections),
+            evictable: VecDeque::new(),
             lifetime,
         }
     }
-}
 
-impl Limit {
-    /// Evicts the oldest connection if the limit is reached. Returns the eviction signal for the
-    /// new connection, or `None` for `Limit::Wait`, which never evicts.
-    fn make_room(&mut self) -> Option<oneshot::Receiver<()>> {
-        let Self::EndOldest(limit, open) = self else {
-            return None;
-        };
-        open.retain(|end| !end.is_closed());
-        if open.len() >= *limit {
-            open.pop_front();
+    /// Evicts the oldest connection if [`Limit::EndOldest`] is reached. Returns the eviction signal
+    /// for the new connection.
+    fn make_room(&mut self) -> oneshot::Receiver<()> {
+        self.evictable.retain(|end| !end.is_closed());
+        if matches!(self.limit, Limit::EndOldest(limit) if self.evictable.len() >= limit) {
+            self.evictable.pop_front();
         }
         let (end, ended) = oneshot::channel();
-        open.push_back(end);
-        Some(ended)
+        self.evictable.push_back(end);
+        ended
     }
 }
 
@@ -74,17 +75,22 @@ impl<L: Listener> Listener for Bounded<L> {
 
     async fn accept(&mut self) -> (Self::Io, Self::Addr) {
         let permit = match &self.limit {
-            // Acquiring a permit fails only if the semaphore is closed, which never happens.
-            Limit::Wait(permits) => Arc::clone(permits).acquire_owned().await.ok(),
-            Limit::EndOldest(..) => None,
+            Limit::Wait(permits) => loop {
+                match timeout(PATIENCE, Arc::clone(permits).acquire_owned()).await {
+                    // It fails only if the semaphore is closed, which never happens.
+                    Ok(permit) => break permit.ok(),
+                    Err(_) => self.evictable.clear(),
+                }
+            },
+            Limit::EndOldest(_) => None,
         };
         let (stream, address) = self.listener.accept().await;
         let connection = Limited {
             stream,
-            evicted: self.limit.make_room(),
+            evicted: Some(self.make_room()),
             deadline: Box::pin(sleep(FIRST_BYTE_TIMEOUT)),
             lifetime: Some(self.lifetime),
-            _permit: permit,
+            permit,
         };
         (connection, address)
     }
@@ -104,7 +110,8 @@ pub struct Limited<S> {
     /// The maximum lifetime of the connection, counted from its first byte; `None` once that byte
     /// has arrived.
     lifetime: Option<Duration>,
-    _permit: Option<OwnedSemaphorePermit>,
+    /// With [`Limit::Wait`], its place among the connections.
+    permit: Option<OwnedSemaphorePermit>,
 }
 
 impl<S> Limited<S> {
@@ -135,6 +142,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for Limited<S> {
             && let Some(lifetime) = self.lifetime.take()
         {
             self.deadline.as_mut().reset(Instant::now() + lifetime);
+            if self.permit.is_some() {
+                self.evicted = None;
+            }
         }
         result
     }
@@ -213,13 +223,31 @@ mod tests {
         );
         let (first, _) = bounded.accept().await;
         let short = Duration::from_millis(50);
-        assert!(tokio::time::timeout(short, bounded.accept()).await.is_err());
+        assert!(timeout(short, bounded.accept()).await.is_err());
         drop(first);
-        assert!(
-            tokio::time::timeout(FIRST_BYTE_TIMEOUT, bounded.accept())
-                .await
-                .is_ok()
-        );
+        assert!(timeout(FIRST_BYTE_TIMEOUT, bounded.accept()).await.is_ok());
+    }
+
+    #[tokio::test]
+    async fn a_silent_connection_makes_room_but_one_in_use_does_not() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let mut bounded = Bounded::new(listener, 2, Duration::from_secs(60));
+        let mut client = TcpStream::connect(address).await.unwrap();
+        let (mut used, _) = bounded.accept().await;
+        client.write_all(b"ab").await.unwrap();
+        assert_eq!(used.read_u8().await.unwrap(), b'a');
+
+        let _silent = TcpStream::connect(address).await.unwrap();
+        let (mut silent, _) = bounded.accept().await;
+        let never = Instant::now() + Duration::from_secs(3_600);
+        silent.deadline.as_mut().reset(never);
+        tokio::spawn(async move { silent.read_u8().await });
+
+        let _new = TcpStream::connect(address).await.unwrap();
+        let accepted = timeout(Duration::from_secs(30), bounded.accept());
+        assert!(accepted.await.is_ok());
+        assert_eq!(used.read_u8().await.unwrap(), b'b');
     }
 
     #[tokio::test]
