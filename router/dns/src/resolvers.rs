@@ -1,5 +1,7 @@
 //! Reads the host's resolvers and search domains from `/etc/resolv.conf`, as `resolv.conf(5)`
 //! describes it.
+//!
+//! The crate `resolv-conf` would drop a resolver on an interface such as `br-lan` or `eth0.7`.
 
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV6};
 use std::str::SplitWhitespace;
