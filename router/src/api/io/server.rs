@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use axum::body::{Body, Bytes, HttpBody as _, to_bytes};
+use axum::body::{Body, HttpBody as _};
 use axum::http::StatusCode;
 use axum::http::header::{CONNECTION, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response as HttpResponse};
@@ -102,20 +102,21 @@ async fn call(State(calls): CallQueue, body: Body) -> HttpResponse {
     respond(result, Answer::to_json)
 }
 
-async fn read(body: Body) -> Result<Bytes, ApiError> {
-    let limit = LARGEST_REQUEST >> 20;
-    let refusal = || {
-        ApiError::usage(format!(
-            "the request is larger than the limit of {limit} MiB"
-        ))
-    };
-    if body.size_hint().lower() > LARGEST_REQUEST as u64 {
-        // Most clients read the response only once they have sent everything.
-        tokio::spawn(body.into_data_stream().count());
-        return Err(refusal());
+async fn read(body: Body) -> Result<Vec<u8>, ApiError> {
+    let announced = body.size_hint().lower();
+    let mut chunks = body.into_data_stream();
+    let mut bytes = Vec::new();
+    while announced.max(bytes.len() as u64) <= LARGEST_REQUEST as u64 {
+        match chunks.next().await {
+            Some(chunk) => bytes.extend_from_slice(&chunk.map_err(ApiError::undecodable)?),
+            None => return Ok(bytes),
+        }
     }
-    // The other cause of an error is a client that has gone.
-    to_bytes(body, LARGEST_REQUEST).await.map_err(|_| refusal())
+    // Most clients read the response only once they have sent everything.
+    tokio::spawn(chunks.count());
+    let limit = LARGEST_REQUEST >> 20;
+    let reason = format!("the request is larger than the limit of {limit} MiB");
+    Err(ApiError::usage(reason))
 }
 
 /// `GET /v1/status` and `GET /v1/report`, for clients such as curl.

@@ -209,19 +209,26 @@ async fn the_server_survives_malformed_requests() {
 async fn a_client_that_sends_too_much_learns_the_limit() {
     let dir = Directory::new();
     let (_client, _calls, _server) = api(&dir);
-    let mut stream = UnixStream::connect(dir.path().join("weft.sock"))
-        .await
-        .unwrap();
-    let body = vec![b' '; LARGEST_REQUEST + 1];
-    let head = format!(
-        "POST {CALL_PATH} HTTP/1.1\r\nContent-Length: {}\r\n\r\n",
-        body.len()
-    );
-    stream.write_all(head.as_bytes()).await.unwrap();
-    stream.write_all(&body).await.unwrap();
-    let mut response = String::new();
-    stream.read_to_string(&mut response).await.unwrap();
-    assert!(response.contains("limit of 48 MiB"), "{response}");
+    let body = vec![b' '; LARGEST_REQUEST + (1 << 20)];
+    let length = body.len();
+    for (head, end) in [
+        (format!("Content-Length: {length}\r\n\r\n"), ""),
+        (
+            format!("Transfer-Encoding: chunked\r\n\r\n{length:x}\r\n"),
+            "\r\n0\r\n\r\n",
+        ),
+    ] {
+        let mut stream = UnixStream::connect(dir.path().join("weft.sock"))
+            .await
+            .unwrap();
+        let head = format!("POST {CALL_PATH} HTTP/1.1\r\n{head}");
+        for part in [head.as_bytes(), &body, end.as_bytes()] {
+            stream.write_all(part).await.unwrap();
+        }
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
+        assert!(response.contains("limit of 48 MiB"), "{response}");
+    }
 }
 
 #[tokio::test]
