@@ -29,6 +29,7 @@ pub(super) use reload::{Invocation, RELOADABLE};
 /// The value of `--secret-file` for running without a cluster secret: any router can join, and
 /// frames are unencrypted.
 pub(super) const NONE: &str = "none";
+const BARE: [&str; 2] = ["weft", "launch"];
 /// The file beside the config file that has [`Config::forced_range`]. As a setting, it would be
 /// copied to other hosts, and would keep version 0.1 from starting after a rollback.
 pub(super) const FORCED_RANGE: &str = "forced-range";
@@ -44,7 +45,7 @@ fn environment_secret() -> Result<Option<String>, CliError> {
 /// Returns the configuration of a launch without flags, from the given config file or the default
 /// one.
 pub(super) fn configured(file: Option<&Path>) -> Result<Config, CliError> {
-    let (flags, socket) = flags_of(&ConfigFile::read(file, Reader::Router)?)?;
+    let (flags, socket) = flags_of(BARE, &ConfigFile::read(file, Reader::Router)?)?;
     Ok(Config {
         forced_range: forced_range(file),
         ..config(flags, socket, environment_secret()?)?
@@ -53,14 +54,17 @@ pub(super) fn configured(file: Option<&Path>) -> Result<Config, CliError> {
 
 /// Returns the configuration that these settings give, but does not read the secret.
 pub(super) fn without_secret(settings: &ConfigFile) -> Result<Config, CliError> {
-    let (mut flags, socket) = flags_of(settings)?;
+    let (mut flags, socket) = flags_of(BARE, settings)?;
     flags.secret_file = None;
     config(flags, socket, None)
 }
 
-/// Returns the flags and the socket that a bare `weft launch` has with these settings.
-fn flags_of(settings: &ConfigFile) -> Result<(Launch, PathBuf), CliError> {
-    let args = crate::parse(["weft", "launch"].map(Into::into), settings)
+/// Returns the flags and the socket that a line of `weft launch` has with these settings.
+fn flags_of(
+    words: impl IntoIterator<Item = impl Into<std::ffi::OsString>>,
+    settings: &ConfigFile,
+) -> Result<(Launch, PathBuf), CliError> {
+    let args = crate::parse(words.into_iter().map(Into::into), settings)
         .map_err(|error| CliError::usage(&error))?;
     let crate::args::Command::Launch { flags, .. } = args.command else {
         return Err(CliError::Unexpected);
@@ -209,12 +213,9 @@ pub(super) fn run(
 /// Returns the metrics page of an idle router with the default settings, from which
 /// `weft reference` lists the metrics.
 pub(super) fn idle_metrics() -> Result<String, CliError> {
-    let words = ["weft", "launch", "--nickname", "idle"].map(Into::into);
-    let args = crate::parse(words, &Default::default()).map_err(|error| CliError::usage(&error))?;
-    let crate::args::Command::Launch { flags, .. } = args.command else {
-        return Err(CliError::Unexpected);
-    };
-    Ok(daemon::idle_metrics(&config(*flags, args.socket, None)?)?)
+    let words = ["weft", "launch", "--nickname", "idle"];
+    let (flags, socket) = flags_of(words, &ConfigFile::default())?;
+    Ok(daemon::idle_metrics(&config(flags, socket, None)?)?)
 }
 
 /// The message for a user who lacks the privileges to run a router.

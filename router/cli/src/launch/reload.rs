@@ -9,7 +9,6 @@ use weft_program::log::Log;
 use weft_router::daemon::Reloaded;
 use weft_router::store::io::protection;
 
-use crate::args::Command;
 use crate::config_file::{self, ConfigFile, DEFAULT_PATH, Reader};
 use crate::error::CliError;
 use crate::setup::Settings;
@@ -43,14 +42,10 @@ impl Invocation {
     pub(super) fn reload(&self, secret: Option<String>, log: &Log) -> Result<Reloaded, CliError> {
         check_rereadable(self.config_path.as_deref())?;
         let file = ConfigFile::read(self.config_path.as_deref(), Reader::Router)?;
-        let args =
-            crate::parse(self.arguments.clone(), &file).map_err(|error| CliError::usage(&error))?;
-        let Command::Launch { flags, .. } = args.command else {
-            return Err(CliError::Unexpected);
-        };
+        let (flags, socket) = super::flags_of(&self.arguments, &file)?;
         check_rereadable(flags.secret_file.as_deref())?;
         let filter = flags.logging.log.clone();
-        let config = super::config(*flags, args.socket, secret)?;
+        let config = super::config(flags, socket, secret)?;
         // A router that has had a secret must not lose it merely because the setting is missing.
         protection::check(&config)?;
 
