@@ -157,10 +157,10 @@ impl Manifest {
     ) -> Result<(), Invalid> {
         root.get("apiVersion").ensure(
             version == API_VERSION,
-            format!("change {version} to {API_VERSION}"),
+            format!("change '{version}' to {API_VERSION}"),
         )?;
         root.get("kind")
-            .ensure(kind == KIND, format!("change {kind} to {KIND}"))?;
+            .ensure(kind == KIND, format!("change '{kind}' to {KIND}"))?;
         root.has_only(&["apiVersion", "kind", "metadata", "spec", "status"])?;
         let metadata = root.get("metadata");
         let (namespace, name) = read_metadata(&metadata, namespace)?;

@@ -46,7 +46,8 @@ impl ConfigFile {
         let path = given.unwrap_or(Path::new(DEFAULT_PATH));
         match file::read(path, LIMIT) {
             Ok(text) => Self::parse(&text, reader).map_err(|(line, error)| {
-                CliError::Usage(format!("{}, line {line}: {error}", path.display()))
+                let remark = file::remark(&text);
+                CliError::Usage(format!("{}{remark}, line {line}: {error}", path.display()))
             }),
             Err(error) if given.is_none() && error.kind() == io::ErrorKind::NotFound => {
                 Ok(Self::default())

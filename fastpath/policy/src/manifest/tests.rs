@@ -71,13 +71,13 @@ fn other_kinds_are_skipped_with_a_note() {
         (
             "extensions/v1beta1",
             KIND,
-            "apiVersion: change extensions/v1beta1 to networking.k8s.io/v1",
+            "apiVersion: change 'extensions/v1beta1' to networking.k8s.io/v1",
         ),
         ("v1", KIND, "apiVersion: change v1"),
         (
             API_VERSION,
             "NetworkPolicies",
-            "kind: change NetworkPolicies to NetworkPolicy",
+            "kind: change 'NetworkPolicies' to NetworkPolicy",
         ),
         (API_VERSION, "", "document 1: kind: is required"),
     ] {

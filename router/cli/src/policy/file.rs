@@ -8,7 +8,7 @@ use anyhow::Context as _;
 use serde_json::{Value, value::RawValue};
 use serde_saphyr::Error;
 use weft_policy::Manifest;
-use weft_program::file::read_argument;
+use weft_program::file::{read_argument, remark};
 
 /// The maximum size of a file, in bytes. It takes the export of a cluster that is full of policies.
 const SIZE_LIMIT: usize = 32 << 20;
@@ -71,7 +71,8 @@ pub(super) fn read(
     for file in &files {
         let text = read_argument(file, SIZE_LIMIT)
             .with_context(|| format!("cannot read {}", shown(file)))?;
-        let documents = documents(&text).context(shown(file))?;
+        let name = || shown(file) + remark(&text);
+        let documents = documents(&text).with_context(name)?;
         // A failed command produces nothing, and `--prune` would delete its policies. Without
         // it, a file in a directory may have only comments.
         let is_empty = documents.iter().all(Value::is_null);
@@ -79,7 +80,7 @@ pub(super) fn read(
             anyhow::bail!("{}: {NO_POLICY}", shown(file));
         }
         let added = input.manifest.extend(&documents, namespace);
-        added.context(shown(file))?;
+        added.with_context(name)?;
         has_empty_export |= documents == [Manifest::export(&[])];
     }
     // The output of `weft policy export` for a cluster without policies is no mistake.
@@ -240,10 +241,11 @@ spec:
         let spec = "  podSelector:\n    matchLabels:\n      app: \"web\"\n";
         let yaml = YAML.replace("  podSelector:\n", spec);
         let json = format!("{:#}", documents(&yaml).unwrap()[0]);
-        let of_yaml: [Change; 5] = [
+        let of_yaml: [Change; 6] = [
             (|text| text.replace('"', "'"), None),
             (|text| text.replace("\"web\"", "“web”"), Some("“web”")),
             (|text| text.replace("  ", "    "), None),
+            (|text| text.replace("  ", "\u{a0} "), Some("no-break")),
             (|text| format!("---\n{text}---\n"), None),
             (|text| format!("# Zoë's\n{text}"), None),
         ];

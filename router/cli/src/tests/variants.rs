@@ -85,7 +85,7 @@ pub(crate) fn check<T: PartialEq>(
 fn variants_of_a_config_file_give_its_settings_or_the_cause() {
     let clean = "secret-file = \"none\"\nsite = \"paris\"\ngateway = true\nmtu = 1400\n\
                  peers = [\"a\", \"b\"]\nipv6-prefix = \"fd00:32::/96\"\n";
-    let changes: [Change; 10] = [
+    let changes: [Change; 11] = [
         (|text| text.replace("\"paris\"", "“paris”"), Some("quoted")),
         (|text| text.replace("\"none\"", "none"), Some("quoted")),
         (|text| text.replace("6-p", "6_p"), Some("'ipv6-prefix'")),
@@ -94,6 +94,7 @@ fn variants_of_a_config_file_give_its_settings_or_the_cause() {
         (|text| text.replace("[\"a\", \"b\"]", "\"a, B,\""), None),
         (|text| text.replace("fd00", "FD00"), None),
         (|text| text.replace('"', "'"), None),
+        (|text| text.replace("u = ", "u\u{a0}= "), Some("no-break")),
         (|text| text.replace(" = ", "\t="), None),
         (|text| format!("# Zoë's\n{text}"), None),
     ];

@@ -24,6 +24,13 @@ pub fn read_argument(path: &Path, limit: usize) -> io::Result<String> {
     read(path, limit)
 }
 
+/// Returns what an error in `text` says after the file's name. Text from a web page often has
+/// no-break spaces, which no editor shows.
+pub fn remark(text: &str) -> &'static str {
+    let remark = " (which has no-break spaces)";
+    if text.contains('\u{a0}') { remark } else { "" }
+}
+
 fn read_from(source: impl Read, limit: usize) -> io::Result<String> {
     let mut bytes = Vec::new();
     source.take(limit as u64 + 1).read_to_end(&mut bytes)?;
