@@ -231,6 +231,11 @@ impl JoinToken {
     }
 
     fn decode(text: &str) -> Result<Self, CliError> {
+        if text.len() > LIMIT {
+            return Err(CliError::Usage(format!(
+                "the join token is longer than {LIMIT} bytes; copy only the output of `weft token`"
+            )));
+        }
         let bytes = bytes_of(text)?;
         // The checksum is right, so a version of Weft has written these bytes.
         let too_new = "the join token is from a newer version of Weft; install the newer version \
