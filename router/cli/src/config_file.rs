@@ -64,7 +64,9 @@ impl ConfigFile {
         let line = |at: usize| text.bytes().take(at).filter(|byte| *byte == b'\n').count() + 1;
         let table = Document::parse(text).map_err(|error| {
             let offset = error.span().map_or(0, |span| span.start);
-            (line(offset), error.message().to_owned())
+            // The parser takes `none` or an address without quotes for a misspelt number.
+            let advice = "write key = value, with text quoted and true or false in lower case";
+            (line(offset), format!("{}; {advice}", error.message()))
         })?;
 
         let known = keys();

@@ -150,7 +150,9 @@ fn closest_hint(command: &Command, word: &str) -> String {
     let mut known: Vec<_> = visible
         .map(|name| (name, format!("did you mean `{parent} {name}`?")))
         .collect();
-    known.extend(known_words(command).map(|(known_word, hint)| (known_word, hint.to_owned())));
+    // A short word is no typo of a similar one, as `get` is none of `set`.
+    let others = known_words(command).filter(|(other, _)| word.len() > 4 || *other == word);
+    known.extend(others.map(|(other, hint)| (other, hint.to_owned())));
 
     let distance = |name: &str| strsim::damerau_levenshtein(name, word);
     known.retain(|(name, _)| {
