@@ -73,7 +73,7 @@ fn other_kinds_are_skipped_with_a_note() {
             KIND,
             "apiVersion: change 'extensions/v1beta1' to networking.k8s.io/v1",
         ),
-        ("v1", KIND, "apiVersion: change v1"),
+        ("v1", KIND, "apiVersion: change 'v1'"),
         (
             API_VERSION,
             "NetworkPolicies",

@@ -186,7 +186,10 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let mut bounded = Bounded::new(listener, 1, lifetime);
         let client = TcpStream::connect(address).await.unwrap();
-        (client, bounded.accept().await.0)
+        let (mut server, _) = bounded.accept().await;
+        // The end of the listener would evict it.
+        server.evicted = None;
+        (client, server)
     }
 
     #[tokio::test]
