@@ -104,7 +104,7 @@ fn containers_with_too_many_labels_are_left_out_whole_and_reported() {
     let mut bench = Bench::new();
     // The first exceeds the limit for a container. Nine of the other eleven fit into the limit for
     // a host.
-    for (number, count) in [500].into_iter().chain([310; 11]).enumerate() {
+    for (number, count) in [500].into_iter().chain([320; 11]).enumerate() {
         let id = format!("greedy{number}");
         bench.attached(&id);
         let labels = (0..count)
