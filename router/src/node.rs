@@ -37,7 +37,7 @@ mod views;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -73,8 +73,15 @@ const MAX_PASSES: usize = 16;
 /// An output that is held back until the state is on disk.
 struct Deferred {
     output: Output,
-    /// The container to detach again if the write fails.
-    new_container: Option<LinkKey>,
+    /// What to take back if the write fails.
+    grant: Option<Grant>,
+}
+
+/// What a call has newly given out. A client that gets an error will not return it.
+enum Grant {
+    Container(LinkKey),
+    /// An allocation ID and its new address.
+    Address(String, Ipv4Addr),
 }
 
 /// The control plane of a router.
@@ -300,6 +307,7 @@ impl Node {
     /// Makes one attempt to execute a call, then schedules its reply, queues it for a retry, or
     /// rejects it.
     fn attempt(&mut self, call: Call, now: Instant) {
+        let held_before = self.addresses_of(&call.request);
         let attempt = self.execute(&call, now);
         // `Containers` marks what an attach changes, and `weft attach` also asks for the status.
         if !matches!(
@@ -310,7 +318,12 @@ impl Node {
         }
         match attempt {
             Ok(Success::Now(response)) => self.reply_now(call.id, Ok(response)),
-            Ok(Success::Saved(response)) => self.reply(call.id, Ok(response), now),
+            Ok(Success::Saved(response)) => {
+                let mut held = self.addresses_of(&call.request).into_iter();
+                let new = held.find(|one| !held_before.contains(one));
+                let grant = new.map(|(id, address)| Grant::Address(id.to_owned(), address));
+                self.defer(Output::Reply(call.id, Ok(response)), grant, now);
+            }
             Ok(Success::Applied(pending)) => self.updates.answer_when_applied(call.id, pending),
             Ok(Success::PassedOn(output)) => self.outputs.push_back(output),
             Ok(Success::Stop) => {
@@ -320,6 +333,16 @@ impl Node {
             Ok(Success::Leave) => self.defer(Output::Leave(call.id), None, now),
             Err(failure) => self.retry_or_reject(call, failure, now),
         }
+    }
+
+    /// Returns the addresses of the ID for which a call of `weft ipam` asks one, each with that ID.
+    fn addresses_of<'a>(&self, request: &'a Request) -> Vec<(&'a str, Ipv4Addr)> {
+        let (Request::IpamAllocate { id, .. } | Request::IpamClaim { id, .. }) = request else {
+            return Vec::new();
+        };
+        let allocator = self.peers.addresses.allocator.iter();
+        let held = allocator.flat_map(|allocator| allocator.lookup(id));
+        held.map(|address| (id.as_str(), address)).collect()
     }
 
     /// Passes a call to its handler.
@@ -499,7 +522,8 @@ impl Node {
                 // Reply as soon as the new attachment is on disk. `is_connected` can be saved
                 // later, because a restarted router recovers it from the kernel.
                 self.durability.note(now);
-                self.defer(Output::Reply(call, Ok(answer)), Some(key), now);
+                let grant = Some(Grant::Container(key));
+                self.defer(Output::Reply(call, Ok(answer)), grant, now);
             }
             Ok(AttachReply::Existing(answer)) => self.reply(call, Ok(answer), now),
             Err(error) => self.reply(call, Err(error), now),
@@ -594,7 +618,12 @@ impl Node {
             let rejection = Err(ApiError::not_now(format!(
                 "the state cannot be written: {error}"
             )));
-            if let Some(key) = deferred.new_container {
+            if let Some(Grant::Address(id, address)) = &deferred.grant
+                && !self.local.containers.uses(id)
+            {
+                self.peers.addresses.release(id, Some(*address), now);
+            }
+            if let Some(Grant::Container(key)) = deferred.grant {
                 self.local
                     .containers
                     .detach(|one| one.key == key, &mut self.peers.addresses, now);
@@ -923,15 +952,12 @@ impl Node {
         }
     }
 
-    /// Emits an output once all changes so far are on disk. If the write fails, `new_container` is
-    /// detached.
-    fn defer(&mut self, output: Output, new_container: Option<LinkKey>, now: Instant) {
+    /// Emits an output once all changes so far are on disk. If the write fails, `grant` is taken
+    /// back.
+    fn defer(&mut self, output: Output, grant: Option<Grant>, now: Instant) {
         // `durability` must first learn of the changes that this output depends on.
         self.propagate_local_changes(now);
-        let deferred = Deferred {
-            output,
-            new_container,
-        };
+        let deferred = Deferred { output, grant };
         if let Some(ready) = self.durability.pass(deferred) {
             self.outputs.push_back(ready.output);
         }

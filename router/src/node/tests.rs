@@ -406,11 +406,39 @@ fn with_a_full_disk_attaching_is_refused_and_later_it_works_again() {
 }
 
 #[test]
+fn with_a_full_disk_an_allocation_keeps_only_what_was_acknowledged() {
+    let mut bench = Bench::new();
+    bench.attached("first");
+    let allocate = |id: &str| Request::IpamAllocate {
+        id: id.to_owned(),
+        cidr: None,
+        timeout_ms: 1000,
+    };
+    bench.call(allocate("old"));
+    bench.quiet();
+    for id in ["new", "old", "new"] {
+        bench.call(allocate(id));
+    }
+    bench.drain();
+    bench
+        .node
+        .handle_persisted(Err(io::Error::other("No space left on device")), bench.now);
+    assert_eq!(words(&bench.drain()), ["no"; 3]);
+    let leases = bench.node.peers.addresses.leases();
+    let ids = Vec::from_iter(leases.map(|(id, _)| id));
+    assert!(ids.contains(&"old") && !ids.contains(&"new"), "{ids:?}");
+}
+
+#[test]
 fn attaching_again_with_a_full_disk_does_not_disturb_the_container() {
     let mut bench = Bench::new();
     bench.attached("c1");
     let held = bench.held("c1");
-    let call = bench.attach("c1");
+    // Without a change, there would be nothing to save.
+    let call = bench.call(Request::Attach(Attach {
+        labels: [("app".to_owned(), "web".to_owned())].into(),
+        ..attach("c1")
+    }));
     assert_eq!(words(&bench.drain()), ["attach", "persist"]);
     bench
         .node

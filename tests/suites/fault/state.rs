@@ -44,6 +44,11 @@ fn nothing_is_acknowledged(host: &Host, container: &Container) -> Result<()> {
         "allocated without a disk: {}",
         allocated.stdout
     );
+    let now = host.status()?["ipam"]["used"].clone();
+    ensure!(
+        now == used,
+        "{used} addresses in use before a refused allocation, {now} after it"
+    );
     Ok(())
 }
 
