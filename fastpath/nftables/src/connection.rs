@@ -119,7 +119,7 @@ impl Connection {
     }
 
     /// Returns the cached table; `None` if it is absent, or has not been read.
-    fn cached(&self) -> Option<&Table> {
+    pub fn cached(&self) -> Option<&Table> {
         let (_, state) = self.seen.as_ref()?;
         state.table.as_ref()
     }
@@ -251,6 +251,15 @@ impl Connection {
     pub fn is_unchanged(&self) -> Result<bool, Error> {
         let now = self.revision(0)?;
         Ok(matches!(&self.seen, Some((then, _)) if *then == now))
+    }
+
+    /// Whether another process may have changed the table since this connection has last read or
+    /// written it. After a failure of that, it is not known to have.
+    ///
+    /// # Errors
+    /// As [`Self::is_unchanged`].
+    pub fn is_outdated(&self) -> Result<bool, Error> {
+        Ok(self.seen.is_some() && !self.is_unchanged()?)
     }
 
     /// Discards the cached table. Call it when an interface may have been deleted: the kernel may

@@ -135,7 +135,7 @@ pub(crate) fn elements(message: &[u8], key: Key, flags: u32) -> impl Iterator<It
             NFT_SET_MAP if matches!(key, Key::Nat(_)) => {
                 Translation::decode(found, bytes).map(Element::Translation)
             }
-            NFT_SET_MAP => chain_of(found, bytes),
+            NFT_SET_MAP => chain_of(found, element(bytes, key)),
             _ => bound(found, bytes),
         };
         Some(known.unwrap_or_else(|| Element::Other(bytes.to_vec())))
@@ -155,11 +155,19 @@ pub(crate) fn counted_elements(message: &[u8], key: Key) -> impl Iterator<Item =
 }
 
 /// Decodes a verdict map element that jumps to a chain.
-fn chain_of(found: &[u8], bytes: &[u8]) -> Option<Element> {
+fn chain_of(found: &[u8], key: Element) -> Option<Element> {
     let verdict = attribute(attribute(found, NFTA_SET_ELEM_DATA)?, NFTA_DATA_VERDICT)?;
     let chain = text(verdict, NFTA_VERDICT_CHAIN)?;
-    (number(verdict, NFTA_VERDICT_CODE)? == NFT_JUMP)
-        .then_some(Element::Chain(address(bytes)?, chain))
+    if number(verdict, NFTA_VERDICT_CODE)? != NFT_JUMP {
+        return None;
+    }
+    if let Element::Mark(mark) = key {
+        return Some(Element::MarkChain(mark, chain));
+    }
+    let Element::Address(address) = key else {
+        return None;
+    };
+    Some(Element::Chain(address, chain))
 }
 
 /// Decodes an element of a map whose values are next-hop MAC addresses.
@@ -415,10 +423,14 @@ fn mask(data: &[u8]) -> Option<Expression> {
         number(data, NFTA_BITWISE_DREG)?,
     );
     let value = |kind| Some(attribute(attribute(data, kind)?, NFTA_DATA_VALUE)?.to_vec());
-    let plain = number(data, NFTA_BITWISE_OP).unwrap_or_default() == 0
-        && value(NFTA_BITWISE_XOR)?.iter().all(|byte| *byte == 0);
-    let mask = value(NFTA_BITWISE_MASK)?;
-    (plain && found == (NFT_REG_1, NFT_REG_1)).then_some(Expression::Masked(mask))
+    if number(data, NFTA_BITWISE_OP).unwrap_or_default() != 0 || found != (NFT_REG_1, NFT_REG_1) {
+        return None;
+    }
+    let (mask, xor) = (value(NFTA_BITWISE_MASK)?, value(NFTA_BITWISE_XOR)?);
+    if xor.iter().all(|byte| *byte == 0) {
+        return Some(Expression::Masked(mask));
+    }
+    (mask == crate::encode::inverted(&xor)).then_some(Expression::Ored(xor))
 }
 
 fn masquerade(data: &[u8]) -> Option<Expression> {

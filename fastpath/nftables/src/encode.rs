@@ -318,7 +318,7 @@ fn member(into: &mut Attributes<'_>, element: &Element) {
     into.nest(NFTA_SET_ELEM_KEY, |data| {
         data.put(NFTA_DATA_VALUE, &bytes(element))
     });
-    if let Element::Chain(_, chain) = element {
+    if let Element::Chain(_, chain) | Element::MarkChain(_, chain) = element {
         into.nest(NFTA_SET_ELEM_DATA, |data| {
             data.nest(NFTA_DATA_VERDICT, |verdict| {
                 verdict.number(NFTA_VERDICT_CODE, NFT_JUMP);
@@ -432,7 +432,10 @@ fn expression(into: &mut Attributes<'_>, part: &Expression) {
             data.number(NFTA_CT_KEY, ct_key(*field));
             data.number(NFTA_CT_SREG, NFT_REG_1);
         }),
-        Expression::Masked(mask) => named("bitwise", &|data| bitwise(data, mask)),
+        Expression::Masked(mask) => {
+            named("bitwise", &|data| bitwise(data, mask, &vec![0; mask.len()]))
+        }
+        Expression::Ored(bits) => named("bitwise", &|data| bitwise(data, &inverted(bits), bits)),
         Expression::Is(value) => named("cmp", &|data| compare(data, NFT_CMP_EQ, value)),
         Expression::IsNot(value) => named("cmp", &|data| compare(data, NFT_CMP_NEQ, value)),
         Expression::AtLeast(value) => named("cmp", &|data| compare(data, NFT_CMP_GTE, value)),
@@ -579,7 +582,12 @@ fn address_type(data: &mut Attributes<'_>, which: u32) {
     data.number(NFTA_FIB_FLAGS, which);
 }
 
-fn bitwise(data: &mut Attributes<'_>, mask: &[u8]) {
+pub(crate) fn inverted(bits: &[u8]) -> Vec<u8> {
+    bits.iter().map(|byte| !byte).collect()
+}
+
+/// Encodes `register & mask ^ xor`.
+fn bitwise(data: &mut Attributes<'_>, mask: &[u8], xor: &[u8]) {
     data.number(NFTA_BITWISE_SREG, NFT_REG_1);
     data.number(NFTA_BITWISE_DREG, NFT_REG_1);
     data.number(
@@ -589,9 +597,7 @@ fn bitwise(data: &mut Attributes<'_>, mask: &[u8]) {
     data.nest(NFTA_BITWISE_MASK, |inside| {
         inside.put(NFTA_DATA_VALUE, mask)
     });
-    data.nest(NFTA_BITWISE_XOR, |inside| {
-        inside.put(NFTA_DATA_VALUE, &vec![0; mask.len()])
-    });
+    data.nest(NFTA_BITWISE_XOR, |inside| inside.put(NFTA_DATA_VALUE, xor));
 }
 
 fn compare(data: &mut Attributes<'_>, operation: u32, value: &[u8]) {

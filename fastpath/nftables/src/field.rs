@@ -79,6 +79,8 @@ pub const ARP_SADDR_IP: Field = payload(Network, 14, 4);
 /// The IPv4 address of the target.
 pub const ARP_DADDR_IP: Field = payload(Network, 24, 4);
 
+/// The flags and the fragment offset.
+pub const IP_FRAG_OFF: Field = payload(Network, 6, 2);
 /// The time to live.
 pub const IP_TTL: Field = payload(Network, 8, 1);
 /// The IPv4 source address.

@@ -178,7 +178,7 @@ pub(crate) fn bytes(element: &Element) -> Vec<u8> {
             octets(*address)
         }
         Element::Protocol(number) => vec![*number],
-        Element::Mark(number) => number.to_ne_bytes().to_vec(),
+        Element::Mark(number) | Element::MarkChain(number, _) => number.to_ne_bytes().to_vec(),
         Element::Mac(mac) => mac.to_vec(),
         Element::NextMac(address, mac, _) => [&address.octets()[..], &mac[..], &[0; 2]].concat(),
         Element::Ipv6Pair(first, second) => [first.octets(), second.octets()].concat(),

@@ -53,7 +53,12 @@ fn unexpected<T>(desired: &BTreeMap<String, T>, actual: &BTreeMap<String, T>) ->
 /// Whether `TableChange::Shrink` could fail to remove a set. An anonymous set belongs to its rule,
 /// and a verdict map may still refer to chains, which `Shrink` deletes before the sets.
 fn is_entangled(set: &Set) -> bool {
-    let may_jump = |element: Element| matches!(element, Element::Chain(..) | Element::Other(_));
+    let may_jump = |element: Element| {
+        matches!(
+            element,
+            Element::Chain(..) | Element::MarkChain(..) | Element::Other(_)
+        )
+    };
     set.flags & NFT_SET_ANONYMOUS != 0
         || (set.flags & NFT_SET_MAP != 0 && set.elements.iter().any(may_jump))
 }

@@ -244,6 +244,8 @@ pub enum Expression {
     SetMark,
     /// ANDs the register with this mask.
     Masked(Vec<u8>),
+    /// ORs the register with these bits.
+    Ored(Vec<u8>),
     /// Matches if the register equals these bytes.
     Is(Vec<u8>),
     /// Matches if the register differs from these bytes.
@@ -522,7 +524,8 @@ impl Set {
         Self::new(Key::Port, ports.into_iter().map(Element::Port).collect())
     }
 
-    /// A verdict map that jumps to chains. Its elements are [`Element::Chain`].
+    /// A verdict map that jumps to chains. Its elements are [`Element::Chain`] or
+    /// [`Element::MarkChain`].
     pub fn chains(key: Key, elements: Elements) -> Self {
         Self {
             flags: NFT_SET_MAP,
@@ -677,6 +680,8 @@ pub enum Element {
     NextMac(Ipv4Addr, [u8; 6], [u8; 6]),
     /// An address and the chain that a verdict map jumps to for it.
     Chain(IpAddr, String),
+    /// The same for a mark.
+    MarkChain(u32, String),
     /// The start (inclusive) or end (exclusive) of an address interval.
     Bound(IpAddr, Bound),
     /// The start (inclusive) or end (exclusive) of a port interval.
@@ -729,6 +734,7 @@ impl fmt::Display for Element {
                 write!(f, "{address} with {} to {}", colons(mac), colons(next))
             }
             Self::Chain(address, chain) => write!(f, "{address} to {chain}"),
+            Self::MarkChain(mark, chain) => write!(f, "{mark:#x} to {chain}"),
             Self::Bound(address, Bound::Begin) => write!(f, "from {address}"),
             Self::Bound(address, Bound::End) => write!(f, "before {address}"),
             Self::PortBound(port, Bound::Begin) => write!(f, "from {port}"),

@@ -47,6 +47,13 @@ impl RuleBuilder {
         self.set(META_MARK, mark)
     }
 
+    /// `meta mark set meta mark | <bits>`
+    pub fn mark_or(self, bits: u32) -> Self {
+        self.load(META_MARK)
+            .push(Expression::Ored(bits.into_bytes()))
+            .push(META_MARK.store())
+    }
+
     /// `ct label set <label>`. The connection keeps its other labels.
     pub fn ct_label_set(self, label: Label) -> Self {
         self.set(CT_LABEL, label.bitmap())
@@ -108,6 +115,13 @@ impl RuleBuilder {
     /// `<key> vmap @<map>`
     pub fn vmap(self, key: impl AsRef<[Field]>, map: &str) -> Rule {
         self.load(key)
+            .push(Expression::VerdictMap(map.to_owned()))
+            .build()
+    }
+
+    /// `<field> & <mask> vmap @<map>`
+    pub fn bits_vmap(self, field: Field, mask: impl Value, map: &str) -> Rule {
+        self.load_masked(field, Some(mask.into_bytes()))
             .push(Expression::VerdictMap(map.to_owned()))
             .build()
     }
