@@ -5,6 +5,7 @@
 //! host_rules        masquerade, anti-spoofing, rate limits, and the host's FORWARD chain
 //! conntrack_limits  conntrack limits for each container
 //! invalid           protects translated connections from packets that conntrack calls invalid
+//! latch             keeps what the rules forbid forbidden while a flush has removed them
 //! leaks             drops the packets for the overlay that a foreign route sends elsewhere
 //! tables            the list of Weft's tables, in the order in which they are written
 //! saved             copies of those tables in the host's saved ruleset
@@ -17,6 +18,7 @@ pub mod diagnosis;
 pub mod host_rules;
 mod invalid;
 pub(crate) mod io;
+pub(crate) mod latch;
 pub(crate) mod leaks;
 mod saved;
 pub(crate) mod tables;

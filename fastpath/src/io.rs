@@ -1,5 +1,5 @@
 //! The kernel interfaces that all features share: netlink sockets, routes, `/proc/sys`, socket
-//! filters and ioctls.
+//! filters, traffic control and ioctls.
 
 #[expect(clippy::wildcard_enum_match_arm, reason = "newer kernels send more")]
 pub(crate) mod batch;
@@ -17,6 +17,8 @@ pub(crate) mod settings;
     reason = "ioctl and adopting a descriptor; nothing else in this crate is unsafe"
 )]
 pub(crate) mod sys;
+#[expect(clippy::wildcard_enum_match_arm, reason = "newer kernels send more")]
+pub(crate) mod tc;
 
 use crate::error::Error;
 

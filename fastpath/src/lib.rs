@@ -82,7 +82,10 @@ pub use error::Error;
 pub use firewall::conntrack_limits::ConntrackLimits;
 pub use firewall::diagnosis::NeededTraffic;
 pub use firewall::host_rules::{HostRules, LocalPorts, Masquerade, PortLimits, SpoofCheck};
-pub use firewall::io::{ConntrackCleaner, Firewall, ForwardChains, ForwardReport, OtherFirewalls};
+pub use firewall::io::{
+    ConntrackCleaner, Filters, Firewall, ForwardChains, ForwardReport, OtherFirewalls,
+};
+pub use firewall::latch::Latch;
 pub use firewall::leaks::LeakFilter;
 pub use firewall::tables::{
     OwnTable, Stage, leak_table, permits_tables, policy_tables, routing_tables, tables, vip_tables,

@@ -9,6 +9,7 @@
 //! weft-io       capture end: the other end, where the router reads and writes frames
 //! weft-vx       VXLAN device over IPv4
 //! weft-v6       VXLAN device over IPv6
+//! weft-fb       ifb device that completes the checksums of fragments; it has neither mark
 //! wvBBBXXXXXXXXXX  host veth of a container: 12 bits of a hash of the bridge, and 40 of the ID
 //!                  and interface name
 //! ```
@@ -36,6 +37,10 @@ pub const GROUP: u32 = u32::from_be_bytes(*b"weft");
 
 /// The prefix of the names of all host veths.
 pub(crate) const HOST_VETH_PREFIX: &str = "wv";
+
+/// The purpose in the names of the latch's tables. Because of the underscore, Weft 0.1 does not
+/// remove them after a rollback. Without them, the tc filters would cut its containers off.
+pub(crate) const LATCH: &str = "_latch";
 
 /// The maximum length of an interface name, in bytes.
 const NAME_LIMIT: usize = 15;
@@ -69,6 +74,11 @@ impl BridgeName {
     /// and injects frames.
     pub fn capture(&self) -> String {
         format!("{}-io", self.0)
+    }
+
+    /// Returns the name of the `ifb` device that completes the checksums of fragments.
+    pub(crate) fn detour(&self) -> String {
+        format!("{}-fb", self.0)
     }
 
     /// Returns the name of the VXLAN device for `underlay`.
@@ -305,7 +315,8 @@ fn fnv1a(bytes: &[u8]) -> u64 {
 ///
 /// `purpose` consists of lower-case ASCII letters and digits, and may be empty. The first hyphen
 /// therefore ends it, and no name belongs to two bridges. After a rollback, the older version of
-/// Weft recognises the newer one's tables by this pattern, and removes them.
+/// Weft recognises the newer one's tables by this pattern, and removes them. Only the latch's
+/// purpose does not fit the pattern.
 pub fn table_name(purpose: &str, bridge: &BridgeName) -> String {
     let name = format!("weft{purpose}-{bridge}");
     debug_assert!(
@@ -322,10 +333,10 @@ pub fn is_table_of(table: &str, bridge: &BridgeName) -> bool {
         .strip_prefix("weft")
         .and_then(|rest| rest.split_once('-'));
     parts.is_some_and(|(purpose, owner)| {
-        owner == bridge.as_str()
-            && purpose
-                .chars()
-                .all(|c| c.is_ascii_lowercase() || c.is_ascii_digit())
+        let fits = purpose
+            .chars()
+            .all(|c| c.is_ascii_lowercase() || c.is_ascii_digit());
+        owner == bridge.as_str() && (fits || purpose == LATCH)
     })
 }
 

@@ -72,12 +72,18 @@ base_chains! {
         "Silences containers whose policies are not in effect yet";
     POLICY_FRAMES_IN = Bridge "policy", Prerouting filter -200,
         "Policies for frames on containers' other ports";
+    LATCH_UNICAST = Bridge "_latch", Prerouting filter 400,
+        "Marks frames to the bridge's address, which its tc filters would otherwise drop";
     PORTS_TO_HOST = Bridge "", Input filter -300,
         "Limits DNS queries, and drops link-local frames";
+    LATCH_ARRIVAL = Bridge "_latch", Input filter 400,
+        "The same for other frames for this host";
     POLICY_FRAMES = Bridge "policy", Forward filter -200,
         "Policies for broadcasts and for frames that are not IP";
 
     // A packet enters the IP stack. Conntrack has priority -200, and ordinary DNAT has -100.
+    LATCH_UNMARK = Inet "_latch", Prerouting filter -450,
+        "Clears that mark";
     FILTER_PREROUTING = Inet "", Prerouting filter -300,
         "Drops loopback addresses from containers, and containers' addresses from NICs";
     SECONDARY_PACKETS = Inet "other", Prerouting filter -300,
@@ -110,6 +116,8 @@ base_chains! {
         "Policies for containers' addresses on other bridges";
     POLICY_TO_HOST = Inet "policy", Input filter 110,
         "Egress policies towards the host, after IPVS has taken its services at 99";
+    LATCH_INPUT = Inet "_latch", Input filter 400,
+        "Clears the mark of a frame for this host, or drops it during a flush";
 
     // Or it is forwarded.
     FILTER_FORWARD = Inet "", Forward filter -300,
@@ -168,13 +176,20 @@ base_chains! {
         "Clears the mark, which would also route the VXLAN packet";
     ROUTE_UNMARK = Inet "subnets", Postrouting filter 110,
         "The same, and drops replies that have no route into the overlay";
+    LATCH_BRIDGE = Inet "_latch", Postrouting filter 400,
+        "Marks packets for the bridge, which its tc filter would otherwise drop";
 
     // A frame leaves by a port of a bridge.
     PORTS_OUT = Bridge "", Postrouting filter -300,
         "Keeps flooded frames from the wrong ports";
     PERMITS_OUT = Bridge "permit", Postrouting filter -290,
         "Delivers nothing to containers whose policies are not in effect yet";
+    LATCH_PORTS = Bridge "_latch", Postrouting filter 400,
+        "Marks frames that the port's tc filter would otherwise drop";
 }
+
+/// The priority of Weft's tc filters.
+pub const FILTER_PRIORITY: u16 = 7;
 
 numbers! {
     /// The priorities of routing rules. They precede those of VPNs, which would take all traffic.
@@ -193,8 +208,10 @@ numbers! {
     MARKS: u32;
     MARK_FROM_OVERLAY = 0x7300_0000, "A frame has arrived on an uplink";
     MARK_UNDERLAY = 0x7400_0000, "The packet takes the host's own routes, even to a remote subnet";
+    MARK_ARRIVED = 0x7500_0000, "A frame for this host has passed the rules of the bridge";
     MARKS_OF_ROUTES = 0x7600_0000, "Plus bridge and announcer: a subnet route, and its table";
     MARKS_OF_EGRESS = 0x7700_0000, "Plus bridge and address: an egress IP, and its table";
+    MARK_JUDGED = 0x8000_0000, "One bit, beside any other mark: all rules have passed the frame";
 }
 
 /// The top four bits of the conntrack marks that cache the verdicts of policies.

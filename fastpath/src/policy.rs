@@ -149,7 +149,7 @@ pub struct Enforcement {
     is_inherited: bool,
     /// Whether its `bridge` table does.
     keeps_frames: bool,
-    /// Whether a flush of the ruleset must leave the filtering tables in place.
+    /// Whether a policy or a private network anywhere relies on this host's rules.
     is_protected: bool,
 }
 
@@ -294,8 +294,7 @@ impl Enforcement {
         Self { permits, ..self }
     }
 
-    /// Sets whether the filtering tables are protected (see
-    /// [`Firewall::protect`](crate::Firewall::protect)).
+    /// Sets whether the [latch](crate::Latch) must cover the containers' ports.
     #[must_use]
     pub fn with_protection(self, is_protected: bool) -> Self {
         Self {
@@ -304,7 +303,6 @@ impl Enforcement {
         }
     }
 
-    #[expect(dead_code, reason = "every host locks its tables")]
     pub(crate) fn is_protected(&self) -> bool {
         self.is_protected
     }

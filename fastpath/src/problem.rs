@@ -51,6 +51,12 @@ pub enum Component {
     RangeGuard,
     /// The nftables rules that keep those packets off foreign routes.
     LeakFilter,
+    /// The nftables tables of the latch.
+    Latch,
+    /// Our tc filters.
+    Filters,
+    /// What those filters need of the kernel and of other programs.
+    FilterSupport,
     /// The routing rules and routes of other programs that compete with ours.
     OtherRoutingRules,
     /// The removal of nftables tables that another version of Weft has left.
@@ -84,6 +90,9 @@ impl Component {
             Self::Policies => "policies",
             Self::SourceFilter
             | Self::LeakFilter
+            | Self::Latch
+            | Self::Filters
+            | Self::FilterSupport
             | Self::PortRules
             | Self::ConntrackLimits
             | Self::Translation
@@ -116,6 +125,7 @@ impl Component {
                 | Self::Sockets
                 | Self::VxlanModule
                 | Self::InnerMtu
+                | Self::FilterSupport
         )
     }
 }

@@ -518,6 +518,11 @@ impl Containers {
         let (masquerade, masquerade6) = self.masquerades(!subnets.routes.is_empty());
 
         HostRules {
+            chained: self
+                .iter()
+                .filter(|one| one.is_of_cni())
+                .filter_map(|one| one.key.host_veth(settings))
+                .collect(),
             other_ingress: others.ingress.clone(),
             other_addresses: others.addresses(),
             gateway_checks: self

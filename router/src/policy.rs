@@ -760,8 +760,8 @@ impl PolicyEngine {
             || !private.is_empty()
             || (self.exemptions.has_egress && workloads.has_docker);
         let permits = needs_permits.then(|| self.permits(members, &closed, workloads));
-        // Protected tables survive `nft flush ruleset`. That matters even if no container here is
-        // isolated, because the policies on other hosts rely on this host's anti-spoofing.
+        // `nft flush ruleset` must close the ports even if no container here is isolated, because
+        // the policies on other hosts rely on this host's anti-spoofing.
         let is_protected =
             cluster.has_private() || (self.had_policy && !(self.is_empty() && closed.is_empty()));
         let resolved = Resolved {

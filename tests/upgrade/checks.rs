@@ -153,14 +153,15 @@ pub(crate) fn wait_inventory(cluster: &Cluster<'_>, before: &[Value]) -> Result<
     })
 }
 
-/// Returns the families and names of each host's nftables tables.
+/// Returns the families and names of each host's nftables tables. Those of the latch are left out:
+/// they must outlast a rollback, because its tc filters do.
 pub(crate) fn tables(cluster: &Cluster<'_>) -> Result<Vec<BTreeSet<String>>> {
     let of_host = |host: &Host| {
         Ok(host
             .netns()
             .filters()?
             .lines()
-            .filter(|line| line.starts_with("table "))
+            .filter(|line| line.starts_with("table ") && !line.contains(" weft_latch-"))
             .map(str::to_owned)
             .collect())
     };

@@ -79,6 +79,8 @@ pub struct HostRules {
     pub spoof_checks: BTreeMap<String, SpoofCheck>,
     /// The MAC addresses of the containers without a spoof check, by host veth.
     pub unchecked: BTreeMap<String, MacAddr>,
+    /// The host veths that a CNI runtime attaches. Other plugins may set them up further.
+    pub chained: BTreeSet<String>,
     /// Other programs' host interfaces that receive packets from our containers. Traffic from these
     /// interfaces to the mesh ports is dropped.
     pub other_ingress: BTreeSet<String>,

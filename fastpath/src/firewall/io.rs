@@ -2,6 +2,7 @@
 
 mod conntrack;
 mod diagnosis;
+mod filters;
 mod forward;
 mod legacy;
 mod saved;
@@ -18,6 +19,7 @@ use weft_problem::Problem;
 
 use super::conntrack_limits::ConntrackLimits;
 use super::host_rules::{HostRules, Masquerade, masquerade_table_id};
+use super::latch::{self, Latch};
 use super::tables::{OwnTable, Stage, ends_with_router, tables};
 use crate::drops::{Dropped, io::Reading};
 use crate::error::Error;
@@ -36,6 +38,7 @@ use saved::SavedRuleset;
 
 pub use conntrack::ConntrackCleaner;
 pub use diagnosis::OtherFirewalls;
+pub use filters::Filters;
 pub use forward::{ForwardChains, ForwardReport};
 
 /// Reads and writes the firewall state of one bridge.
@@ -212,14 +215,10 @@ impl Firewall {
         let can_protect = release.is_some_and(Release::has_persistent_tables);
         for (component, connection) in &mut self.connections {
             // Not the leak filter: it is written early in a boot, and the kernel would then reject
-            // a saved ruleset that has it with other flags.
-            let filters = matches!(
-                component,
-                Component::SourceFilter
-                    | Component::Policies
-                    | Component::PortRules
-                    | Component::SubnetRules
-            );
+            // a saved ruleset that has it with other flags. Without any NAT chain, the host would
+            // reset the connections that it has masqueraded.
+            let filters = restricts(*component)
+                || matches!(component, Component::Latch | Component::Translation);
             let ownership = if can_own && ends_with_router(connection.table_id(), &self.bridge) {
                 Ownership::Transient
             } else if can_protect && filters {
@@ -240,6 +239,32 @@ impl Firewall {
             result => result?,
         }
         Ok(())
+    }
+
+    /// Makes the tables of the latch mark frames, and returns whether they do. Call it after all
+    /// tables have been written. It leaves them closed if a flush has come in between.
+    ///
+    /// # Errors
+    /// Fails like [`Self::converge`].
+    pub fn open_latch(&mut self, latch: &Latch) -> Result<bool, Error> {
+        for family in latch::FAMILIES {
+            let position = self.position(&latch::table_id(family, &self.bridge))?;
+            let is_open =
+                |connection: &Connection| connection.cached().is_some_and(Table::has_base_chain);
+            if !is_open(&self.connections[position].1) {
+                for (component, connection) in &self.connections {
+                    if restricts(*component) && connection.is_outdated()? {
+                        return Ok(false);
+                    }
+                }
+            }
+            let (_, connection) = &mut self.connections[position];
+            connection.converge(|found| latch.plan_open(family, &self.bridge, found))?;
+            if !is_open(connection) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// Changes the tables of [`Stage::Together`] in one transaction. It neither retries nor
@@ -279,11 +304,11 @@ impl Firewall {
     /// # Errors
     /// Fails if the kernel rejects the request. A kernel without nf_tables has no tables.
     pub fn unknown_tables(&self) -> Result<Vec<TableId>, Error> {
-        // The table for native routing is ours too, but is not among `connections`.
-        let native = native::table_id(&self.bridge);
+        // The `netdev` tables are ours too, but are not among `connections`.
+        let netdev = [native::table_id, latch::new_ports::table_id].map(|id| id(&self.bridge));
         let is_known = |table: &TableId| {
             let connections = self.connections.iter().map(|(_, one)| one);
-            let mut known = connections.map(Connection::table_id).chain([&native]);
+            let mut known = connections.map(Connection::table_id).chain(&netdev);
             known.any(|one| one.family == table.family && one.name == table.name)
         };
         let mut tables = self.all_tables.read()?;
@@ -480,6 +505,17 @@ impl Firewall {
         }
         done.errors.extend(report.unmet);
     }
+}
+
+/// Whether the latch vouches for the tables of a component.
+fn restricts(component: Component) -> bool {
+    matches!(
+        component,
+        Component::SourceFilter
+            | Component::Policies
+            | Component::PortRules
+            | Component::SubnetRules
+    )
 }
 
 fn ephemeral_ports() -> EphemeralPorts {

@@ -29,7 +29,7 @@ pub(super) fn warning(file: &Path, bridge: &BridgeName) -> Problem {
         "{file} has a copy of Weft's nftables tables: a reload briefly restores outdated rules, \
          and with native routing the file may not load at boot"
     );
-    let tables = format!("/^table [a-z6]+ weft[a-z0-9]*-{bridge} [{{]( #.*)?$/,/^[}}]/d");
+    let tables = format!("/^table [a-z6]+ weft([a-z0-9]*|_latch)-{bridge} [{{]( #.*)?$/,/^[}}]/d");
     let forward_rules = format!("/comment \"weft.{bridge}\"/d");
     let remove = Command::local([
         "sed",

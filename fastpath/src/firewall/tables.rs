@@ -2,8 +2,8 @@
 //!
 //! To add a table, add one entry to [`tables`]. The table is then written before a container that
 //! needs it is attached, restored when another program changes it, shown by `weft doctor --plan`,
-//! and removed by `weft reset`. Only the native routing table is not listed: it refers to
-//! interfaces by ifindex, so it is written after they have been created.
+//! and removed by `weft reset`. Only the `netdev` tables are not listed: they refer to interfaces
+//! by ifindex, so they are written after those have been created.
 //!
 //! Every table is named by [`table_name`](crate::names::table_name). After a rollback, a router
 //! recognises the tables of the later version by that pattern, and removes them.
@@ -13,6 +13,7 @@ use weft_nftables::{Family, Table, TableChange, TableId};
 use super::conntrack_limits::{self, ConntrackLimits};
 use super::host_rules::{self, HostRules};
 use super::invalid;
+use super::latch::{self, Latch};
 use super::leaks::{self, LeakFilter};
 use crate::names::BridgeName;
 use crate::nat;
@@ -96,6 +97,18 @@ pub fn tables<'a>(
         },
     ));
     all.extend(permits_tables(bridge, enforcement, Grant::All));
+    // The inherited tables may be gone, and only the next full write brings them back.
+    let needs_latch =
+        filter.is_some() && rules.local_ports.is_some() && !enforcement.is_inherited();
+    all.extend(latch::FAMILIES.map(|family| {
+        let plan = move |found: Option<&Table>| {
+            if found.is_some() || !needs_latch {
+                return Vec::new();
+            }
+            Latch::plan_closed(family, bridge)
+        };
+        table(Component::Latch, latch::table_id(family, bridge), plan)
+    }));
     all
 }
 

@@ -14,7 +14,7 @@ use std::os::fd::{BorrowedFd, OwnedFd};
 
 use crate::MacAddr;
 use crate::error::Error;
-use crate::firewall::io::Firewall;
+use crate::firewall::io::{Filters, Firewall};
 use crate::host::io::{Inspector, Prerequisites};
 use crate::io::batch::Batches;
 use crate::io::netlink::Kernel;
@@ -47,6 +47,8 @@ pub struct Fastpath {
     pub entries: KernelEntries,
     /// Weft's nftables tables and FORWARD rules.
     pub firewall: Firewall,
+    /// Weft's tc filters.
+    pub filters: Filters,
     /// The rules for native routing.
     pub native: NativePath,
     /// VIPs, and the routes to their owners.
@@ -89,6 +91,7 @@ impl Fastpath {
             batches: Batches::open()
                 .map_err(|error| Error::kernel("netlink socket", "open", &error))?,
             native: NativePath::open(bridge.clone(), kernel.clone(), &firewall.session),
+            filters: Filters::new(bridge.clone(), kernel.clone(), &firewall.session),
             firewall,
             vips: VipKeeper::new(bridge.clone(), kernel.clone()),
             subnets: RouteKeeper::new(bridge.clone(), kernel.clone()),
@@ -107,6 +110,7 @@ impl Fastpath {
     pub fn move_to_this_runtime(&mut self) -> Result<(), Error> {
         self.discovery.kernel = Kernel::strict()?;
         self.kernel = Kernel::open()?;
+        self.filters.kernel = self.kernel.clone();
         self.native.kernel = self.kernel.clone();
         self.prerequisites.kernel = self.kernel.clone();
         self.vips.kernel = self.kernel.clone();
@@ -512,6 +516,7 @@ impl Fastpath {
         }
         done.errors
             .extend(self.prerequisites.teardown().await.err());
+        done.errors.extend(self.filters.teardown().await.err());
         // Remove the firewall rules last, because a VXLAN device must never exist without the
         // source filter.
         self.firewall.teardown(&mut done).await;

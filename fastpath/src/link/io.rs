@@ -7,4 +7,4 @@ pub(crate) mod bridge_netfilter;
 pub(crate) mod fdb;
 #[expect(clippy::wildcard_enum_match_arm, reason = "newer kernels send more")]
 pub(crate) mod observe;
-mod offload;
+pub(crate) mod offload;

@@ -12,6 +12,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::json;
 use weft_tests::cni::{Conflist, Holdings, binary, link, network_with};
 use weft_tests::containerd::{Containerd, Pod, PodSpec};
+use weft_tests::policies::file::{WEB, apply};
 use weft_tests::{Fabric, Host, deadline, host, scenario};
 
 /// A web server with one page that says which pod it is.
@@ -164,6 +165,8 @@ pub(super) fn host_port_and_bandwidth(fabric: &Fabric) -> Result<()> {
         annotations: vec![("kubernetes.io/egress-bandwidth".to_owned(), "1M".to_owned())],
         ..named("slow")
     };
+    // Under a policy, the port gets our tc filters too.
+    apply(fabric, &hosts[0], WEB)?;
     let slow = containerd.pod(&limited)?;
     let shaped = hosts[0].netns().execute(
         std::process::Command::new("tc").args(["qdisc", "show"]),
@@ -175,6 +178,16 @@ pub(super) fn host_port_and_bandwidth(fabric: &Fabric) -> Result<()> {
         "no limit was set: {}",
         shaped.stdout
     );
+    let filters = "for port in $(ip -o link show master weft | grep -o 'wv[0-9a-z]*'); do
+        tc filter show dev $port egress; tc filter show dev $port ingress; done";
+    deadline::until_true("both have their filters", Duration::from_secs(20), || {
+        let mut shell = std::process::Command::new("sh");
+        let limit = Duration::from_secs(5);
+        let shown = hosts[0]
+            .netns()
+            .execute(shell.args(["-c", filters]), "", limit)?;
+        Ok(shown.stdout.contains("direct-action") && shown.stdout.contains("device bwp"))
+    })?;
     slow.remove()
 }
 

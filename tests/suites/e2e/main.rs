@@ -39,6 +39,7 @@ mod ipv6;
 mod join;
 mod lan;
 mod lanes;
+mod latch;
 mod leave;
 mod liveness;
 mod local_user;

@@ -33,6 +33,7 @@ fn desired_state() -> HostRules {
         local_ports: None,
         spoof_checks: BTreeMap::from([("wv01".to_owned(), spoof_check(1))]),
         unchecked: BTreeMap::new(),
+        chained: BTreeSet::new(),
         other_ingress: BTreeSet::new(),
         gateway_checks: BTreeMap::new(),
         gateway_bridge: GatewayBridge::default(),

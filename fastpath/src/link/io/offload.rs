@@ -1,6 +1,6 @@
 //! Reads and sets the transmit offloads (checksum and segmentation) of a device.
 //!
-//! Only the sleeve port is changed: the bridge port whose frames the router reads in user space.
+//! Of the bridge's ports, only the sleeve port is changed, whose frames the router reads itself.
 //! Containers keep their offloads, because they would otherwise lose two thirds of their
 //! throughput, even on one host. Features are set by name, because the legacy per-offload ioctls do
 //! not cover the newer ones (UDP, SCTP, tunnels).
@@ -46,7 +46,7 @@ fn wanted(names: &[String], features: &sys::Features, on: bool) -> Vec<(usize, b
 /// Reads the offload state of a device. Returns `Some(true)` if exactly the [`SUPPORTED`] offloads
 /// are on, and `Some(false)` if all offloads are off. Returns `None` for any other combination, or
 /// on error, which makes the planner set the offloads again.
-pub(super) fn read(socket: BorrowedFd<'_>, device: &str) -> Option<bool> {
+pub(crate) fn read(socket: BorrowedFd<'_>, device: &str) -> Option<bool> {
     let names = sys::feature_names(socket, device).ok()?;
     let features = sys::features(socket, device, names.len()).ok()?;
     // The kernel may leave a requested feature inactive, and requesting it again would not help.
@@ -63,7 +63,7 @@ pub(super) fn read(socket: BorrowedFd<'_>, device: &str) -> Option<bool> {
 }
 
 /// Enables or disables the [`SUPPORTED`] offloads, and disables all others.
-pub(super) fn write(socket: BorrowedFd<'_>, device: &str, on: bool) -> io::Result<()> {
+pub(crate) fn write(socket: BorrowedFd<'_>, device: &str, on: bool) -> io::Result<()> {
     let names = sys::feature_names(socket, device)?;
     let features = sys::features(socket, device, names.len())?;
     sys::set_features(socket, device, names.len(), &wanted(&names, &features, on))

@@ -15,6 +15,7 @@ mod apply;
 mod drops;
 mod entries;
 mod inspect;
+mod latch;
 mod monitors;
 mod routing;
 mod tables;
@@ -240,6 +241,9 @@ impl Reconciler {
             let netns = descriptors.netns.as_fd();
             let attached = attach(&mut self.fastpath, link, netns, descriptors.netlink).await;
             result = attached.map_err(|error| error.to_string());
+        }
+        if result.is_ok() {
+            latch::cover_port(&mut self.fastpath, &self.desired, link).await;
         }
         let result = result.map_err(ApiError::failed);
         self.report(KernelReport::Attached(call, result)).await;

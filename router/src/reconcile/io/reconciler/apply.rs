@@ -5,7 +5,7 @@ use weft_fastpath::{
     Component, EntryChanges, Error, Fastpath, Fdb, Problems, Underlay, UplinkPort, leak_table,
 };
 
-use super::{entries, routing, tables};
+use super::{entries, latch, routing, tables};
 use crate::reconcile::{Changed, DesiredKernel, KernelStatus};
 
 /// Applies the whole desired state before the reconciler starts. `found` has the FDB and neighbour
@@ -43,7 +43,8 @@ pub async fn apply_first(
 /// 3. Our nftables tables: the source filter before the VXLAN device, and a container's rules
 ///    before its link.
 /// 4. Interfaces, addresses and FDB entries.
-/// 5. New permits, once the rules are written and the bridge passes packets to them.
+/// 5. New permits, once the rules are written and the bridge passes packets to them. Then the
+///    latch, which vouches for all tables.
 /// 6. Native routing, which needs the interfaces.
 /// 7. Host prerequisites: other firewalls, addresses, routes and sysctls.
 ///
@@ -98,6 +99,14 @@ pub(super) async fn apply(
         }
     }
 
+    latch::keep(
+        fastpath,
+        desired,
+        changed,
+        wrote_tables,
+        &mut status.problems,
+    )
+    .await;
     routing::keep_guard(fastpath, desired, changed, &mut status.problems).await;
     correct_arp_caches(fastpath, desired, changed).await;
     discover_interfaces(fastpath, desired, changed, status).await;

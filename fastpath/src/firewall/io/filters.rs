@@ -1,0 +1,364 @@
+//! Keeps our tc filters on the bridge and its ports: those of the [latch](crate::Latch), and those
+//! that complete the checksums of fragments.
+//!
+//! **Fragments.** A sender with `CAP_NET_RAW` chooses where its offloaded checksum is written. The
+//! kernel writes it when it fragments a reassembled packet again, after the policies, so it could
+//! change a port. A container's fragments therefore take a detour through an `ifb` device without
+//! offloads, which completes them first.
+//!
+//! **The `bandwidth` plugin** runs after ours, and fails if the port has a qdisc. So a port that a
+//! CNI runtime has attached gets its filters only after [`CHAIN_TIME`], and `new_ports` takes its
+//! fragments meanwhile. If the plugin adds an `ingress` qdisc, that ends the wait, and is replaced
+//! with a `clsact` that redirects as it did.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use netlink_packet_route::link::{InfoKind, LinkAttribute};
+use rtnetlink::{LinkMessageBuilder, LinkUnspec};
+use weft_nftables::{Connection, Session};
+use weft_problem::{Code, Problem};
+
+use crate::error::Error;
+use crate::firewall::latch::{Latch, new_ports, programs};
+use crate::io::netlink::{Kernel, ask};
+use crate::io::tc::{self, Device, Hook, Qdisc};
+use crate::io::{removal, sys};
+use crate::link::desired::Desired;
+use crate::link::io::offload;
+use crate::names::BridgeName;
+use crate::pipeline::{FILTER_PRIORITY, route_marks_of};
+use crate::uplink::UplinkPort;
+
+/// How long the plugins after ours may take to set a port up.
+const CHAIN_TIME: Duration = Duration::from_secs(4);
+/// How the `bandwidth` plugin begins the names of its `ifb` devices, and its filter's priority.
+const SHAPER_PREFIX: &str = "bwp";
+const SHAPER_PRIORITY: u16 = 1;
+/// The queue of our `ifb` device, in frames. The default of 32 is less than one large datagram.
+const QUEUE_LENGTH: u32 = 4096;
+
+/// Which of our filters an interface has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Role {
+    /// None of them.
+    Foreign,
+    /// Both filters of the latch.
+    Bridge,
+    /// The latch's filter for outgoing frames. Under policies, a container's port also drops
+    /// link-local frames, and sends fragments to the interface with this index.
+    Port(Option<u32>),
+}
+
+/// Reads and writes the tc filters of one bridge.
+pub struct Filters {
+    bridge: BridgeName,
+    pub(crate) kernel: Kernel,
+    /// What this process has written, by ifindex.
+    written: BTreeMap<u32, Role>,
+    /// The latch that [`Self::add_missing`] has last gone through; `None` if that is due again.
+    latch: Option<Latch>,
+    /// The index of the `ifb` device, while it is needed.
+    detour: Option<u32>,
+    /// When each port that a CNI runtime has just attached may get its filters.
+    waiting: BTreeMap<String, Instant>,
+    /// The nftables table for those ports.
+    new_ports: Connection,
+}
+
+impl Filters {
+    pub(crate) fn new(bridge: BridgeName, kernel: Kernel, session: &Session) -> Self {
+        Self {
+            new_ports: session.connect(new_ports::table_id(&bridge)),
+            bridge,
+            kernel,
+            written: BTreeMap::new(),
+            latch: None,
+            detour: None,
+            waiting: BTreeMap::new(),
+        }
+    }
+
+    /// Whether the filters must be compared with the kernel, although no interface has changed.
+    pub fn is_due(&self, latch: &Latch, now: Instant) -> bool {
+        let has_waited = self.waiting.values().any(|until| *until <= now);
+        self.latch.as_ref() != Some(latch) || (latch.covers_ports && has_waited)
+    }
+
+    /// Leaves a new port to the rest of its CNI chain for a while.
+    pub fn wait_for_chain(&mut self, host_veth: String, now: Instant) {
+        if self.latch.as_ref().is_some_and(|latch| !latch.covers_ports) {
+            self.waiting.retain(|_, until| now < *until);
+        }
+        self.waiting.insert(host_veth, now + CHAIN_TIME);
+        if self.detour.is_some() && self.write_new_ports().is_err() {
+            self.latch = None;
+        }
+    }
+
+    fn write_new_ports(&mut self) -> Result<(), Error> {
+        let ports = self.waiting.keys();
+        let ports = Vec::from_iter(ports.filter(|name| self.index(name).is_some()));
+        // A deleted port takes its chain with it.
+        self.new_ports.forget();
+        self.new_ports
+            .converge(|found| new_ports::plan(&ports, self.detour, found))?;
+        Ok(())
+    }
+
+    /// Adds the filters of a container that has just been attached, if its neighbours have them.
+    /// A failure is left to the next comparison.
+    pub async fn add_container(&mut self, host_veth: &str) {
+        let is_needed = self.latch.as_ref().is_some_and(|latch| latch.covers_ports);
+        if is_needed
+            && self
+                .add(host_veth, Role::Port(self.detour), None)
+                .await
+                .is_err()
+        {
+            self.latch = None;
+        }
+    }
+
+    /// Removes the filters that `latch` does not have. Call it before its tables stop marking
+    /// their frames.
+    ///
+    /// # Errors
+    /// Fails if a netlink request fails or times out.
+    pub async fn remove_obsolete(&mut self, latch: &Latch, links: &Desired) -> Result<(), Error> {
+        self.latch = None;
+        let names = self.wanted(latch, links).into_keys();
+        let kept = names.filter_map(|name| self.index(&name)).collect();
+        self.retain(&kept).await
+    }
+
+    /// Adds the missing filters, continuing after errors. Call it after [`Self::remove_obsolete`],
+    /// once the latch's tables mark the frames.
+    pub async fn add_missing(
+        &mut self,
+        latch: &Latch,
+        links: &Desired,
+        now: Instant,
+    ) -> Vec<Error> {
+        self.latch = Some(latch.clone());
+        let mut errors = Vec::new();
+        self.waiting.retain(|_, until| now < *until);
+        self.detour = None;
+        if latch.completes_checksums {
+            match self.keep_detour().await {
+                Ok(index) => self.detour = Some(index),
+                Err(error) => errors.push(error),
+            }
+        }
+        let qdiscs = match tc::qdiscs(&self.kernel).await {
+            Ok(qdiscs) => qdiscs,
+            Err(error) => return vec![error],
+        };
+        for (name, role) in self.wanted(latch, links) {
+            let qdisc = self.index(&name).and_then(|index| qdiscs.get(&index));
+            if !self.waiting.contains_key(&name) {
+                errors.extend(self.add(&name, role, qdisc.copied()).await.err());
+            } else if qdisc.is_some() && self.add(&name, role, qdisc.copied()).await.is_ok() {
+                self.waiting.remove(&name);
+            }
+        }
+        errors.extend(self.write_new_ports().err());
+        if !latch.completes_checksums && errors.is_empty() {
+            errors.extend(self.remove_detour().await.err());
+        }
+        errors
+    }
+
+    /// Removes all our filters, and the `ifb` device.
+    pub(crate) async fn teardown(&mut self) -> Result<(), Error> {
+        self.new_ports.remove()?;
+        self.retain(&BTreeSet::new()).await?;
+        self.remove_detour().await
+    }
+
+    fn wanted(&self, latch: &Latch, links: &Desired) -> BTreeMap<String, Role> {
+        let mut wanted = BTreeMap::from([(self.bridge.to_string(), Role::Bridge)]);
+        if latch.covers_ports {
+            let uplinks = UplinkPort::ALL.map(|port| self.bridge.uplink(port));
+            wanted.extend(uplinks.map(|name| (name, Role::Port(None))));
+            let containers = links.ports.keys().map(|port| self.bridge.host_veth(port));
+            let containers = containers.chain(latch.others.iter().cloned());
+            wanted.extend(containers.map(|name| (name, Role::Port(self.detour))));
+        }
+        wanted
+    }
+
+    /// Removes our filters from all but these interfaces, also those that an earlier run has added.
+    async fn retain(&mut self, kept: &BTreeSet<u32>) -> Result<(), Error> {
+        let qdiscs = tc::qdiscs(&self.kernel).await?;
+        self.written.retain(|index, _| qdiscs.contains_key(index));
+        for index in qdiscs.into_keys().filter(|index| !kept.contains(index)) {
+            if self.written.get(&index) != Some(&Role::Foreign) {
+                let name = format!("interface {index}");
+                self.write(&self.device(&name, index), Role::Foreign)
+                    .await?;
+                self.written.insert(index, Role::Foreign);
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives an interface the filters of its role, if it exists.
+    async fn add(&mut self, name: &str, role: Role, qdisc: Option<Qdisc>) -> Result<(), Error> {
+        let Some(index) = self.index(name) else {
+            return Ok(());
+        };
+        if self.written.get(&index) == Some(&role) {
+            return Ok(());
+        }
+        let device = self.device(name, index);
+        let result = async {
+            match qdisc {
+                None => device.add_clsact().await?,
+                Some(Qdisc::Ingress) => self.take_over_shaping(&device).await?,
+                Some(Qdisc::Clsact) => {}
+            }
+            self.write(&device, role).await
+        };
+        match result.await {
+            Ok(()) => _ = self.written.insert(index, role),
+            Err(error) if error.is(&[libc::ENODEV]) => {}
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+
+    async fn write(&self, device: &Device<'_>, role: Role) -> Result<(), Error> {
+        let leaving = if role == Role::Bridge {
+            self.filter(Hook::Egress, programs::LEAVING_BRIDGE)
+        } else {
+            self.filter(Hook::Egress, programs::LEAVING)
+        };
+        let arriving = self.filter(Hook::Ingress, programs::ARRIVING);
+        if role == Role::Foreign {
+            device.remove(leaving).await?;
+        } else {
+            device.write(leaving).await?;
+        }
+        let fragments = tc::Filter {
+            handle: arriving.handle + 1,
+            ..self.filter(Hook::Ingress, programs::FRAGMENTS)
+        };
+        match role {
+            Role::Bridge => device.write(arriving).await,
+            Role::Foreign | Role::Port(None) => {
+                device.remove(arriving).await?;
+                device.remove(fragments).await
+            }
+            Role::Port(redirect) => {
+                device
+                    .write(tc::Filter {
+                        redirect,
+                        ..fragments
+                    })
+                    .await?;
+                // Of two filters with one priority, the later one runs first.
+                device
+                    .write(self.filter(Hook::Ingress, programs::LINK_LOCAL))
+                    .await
+            }
+        }
+    }
+
+    /// Replaces the `ingress` qdisc of the `bandwidth` plugin. All frames then go to its `ifb`
+    /// device and none to ours, so that device must complete their checksums.
+    async fn take_over_shaping(&self, device: &Device<'_>) -> Result<(), Error> {
+        let foreign = || Error::refused(device.name, "it has another program's ingress qdisc");
+        let Some(&[shaper]) = device.redirections().await?.as_deref() else {
+            return Err(foreign());
+        };
+        let name = sys::name(self.kernel.socket()?, shaper).ok();
+        let name = name.filter(|name| name.starts_with(SHAPER_PREFIX));
+        self.complete_checksums(&name.ok_or_else(foreign)?)?;
+
+        device.remove_qdisc().await?;
+        device.add_clsact().await?;
+        let filter = tc::Filter {
+            priority: SHAPER_PRIORITY,
+            redirect: Some(shaper),
+            ..self.filter(Hook::Ingress, programs::EVERYTHING)
+        };
+        device.write(filter).await
+    }
+
+    /// Sets the `ifb` device up, and returns its index. It is not in our link group, because Weft
+    /// 0.1 would delete it after a rollback, and so drop all fragments.
+    async fn keep_detour(&self) -> Result<u32, Error> {
+        let name = self.bridge.detour();
+        let links = self.kernel.handle.link();
+        let message = LinkMessageBuilder::<LinkUnspec>::new_with_info_kind(InfoKind::Ifb)
+            .name(name.clone())
+            .append_extra_attribute(LinkAttribute::TxQueueLen(QUEUE_LENGTH))
+            .up()
+            .build();
+        let request = match self.index(&name) {
+            Some(_) => ask(&name, "set up", links.change(message).execute()).await,
+            None => ask(&name, "create", links.add(message).execute()).await,
+        };
+        request?;
+        self.complete_checksums(&name)?;
+        let index = sys::index(self.kernel.socket()?, &name);
+        index.map_err(|error| Error::kernel(name, "look up", &error))
+    }
+
+    async fn remove_detour(&self) -> Result<(), Error> {
+        let name = self.bridge.detour();
+        match self.index(&name) {
+            Some(_) => removal::one(&self.kernel, &name).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Turns the offloads of an `ifb` device off.
+    fn complete_checksums(&self, name: &str) -> Result<(), Error> {
+        let socket = self.kernel.socket()?;
+        if offload::read(socket, name) == Some(false) {
+            return Ok(());
+        }
+        let result = offload::write(socket, name, false);
+        result.map_err(|error| Error::kernel(name, "turn off the offloads of", &error))
+    }
+
+    fn filter(&self, hook: Hook, program: &'static [libc::sock_filter]) -> tc::Filter {
+        tc::Filter {
+            hook,
+            priority: FILTER_PRIORITY,
+            // This tells our filters from those of another bridge's router.
+            handle: route_marks_of(&self.bridge),
+            program,
+            redirect: None,
+        }
+    }
+
+    fn device<'a>(&'a self, name: &'a str, index: u32) -> Device<'a> {
+        Device {
+            kernel: &self.kernel,
+            name,
+            index,
+        }
+    }
+
+    fn index(&self, name: &str) -> Option<u32> {
+        sys::index(self.kernel.socket().ok()?, name).ok()
+    }
+
+    /// Returns the warning for an error that a retry does not cure: the kernel lacks a module, or
+    /// another program is in the way.
+    pub fn warning(error: &Error) -> Option<Problem> {
+        let is_lasting = matches!(error, Error::Refused { .. })
+            || error.is(&[libc::ENOENT, libc::EOPNOTSUPP, libc::EINVAL, libc::EPERM]);
+        let message = format!(
+            "{error}: a reload of the firewall may lift Weft's rules, and a container with \
+             NET_RAW may pass a policy"
+        );
+        let remedy = "Weft needs the kernel modules sch_ingress, cls_bpf, act_mirred and ifb, and \
+                      the clsact qdisc of its interfaces; until then, flush only your own \
+                      nftables tables, and drop NET_RAW from containers";
+        is_lasting.then(|| Problem::warning(Code::KernelFailed, error.object(), message, remedy))
+    }
+}

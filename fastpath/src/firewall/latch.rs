@@ -1,0 +1,239 @@
+//! The latch: keeps what our rules forbid forbidden while `nft flush ruleset` has removed them.
+//!
+//! A flush leaves traffic control (tc) alone. So filters in tc drop every frame that lacks a mark
+//! (`latch/programs.rs`), and two tables set that mark. The router writes these after all others.
+//!
+//! The bridge itself always has the filters, because rules always restrict what passes between the
+//! overlay and the host. Its ports have them only if a rule restricts what containers receive.
+//!
+//! ```text
+//! table bridge weft_latch-<bridge> {
+//!   chain prerouting  { ether daddr <bridge> meta mark & <judged> vmap @arrive }
+//!   chain input       { iifname <our ports> goto upward }     # also all ARP and ICMPv6
+//!   chain upward      { meta mark & <judged> vmap @arrive; drop }
+//!   chain arrive      { meta mark 0 meta mark set <arrived>; accept }
+//!   chain postrouting { oifname <our ports> meta mark & <judged> vmap @leave }     # for ports
+//!   chain leave       { meta mark set meta mark | <judged> accept }
+//! }
+//! table inet weft_latch-<bridge> {
+//!   chain prerouting  { meta mark <arrived> meta mark set 0 }
+//!   chain input       { meta mark <arrived> goto confirm }                         # for ports
+//!   chain postrouting {
+//!     oifname <bridge> meta mark & <judged> vmap @leave
+//!     meta mark <arrived> goto confirm
+//!   }
+//!   chain confirm     { meta mark & <judged> vmap @unmark; drop }
+//! }
+//! ```
+//!
+//! **A flush is not atomic.** The kernel first empties all maps at once, which lifts the policies.
+//! It then unhooks the chains one by one, the oldest table first. So the marks are set through
+//! maps, each of which jumps to the chain of its name, and a chain whose map is empty drops.
+//!
+//! **Other marks stay.** A frame that leaves gets one more bit, after all routing decisions. A
+//! frame for the host has yet to be routed, so it is marked only if it has no mark, and that is
+//! undone before the host's rules see it. With `br_netfilter`, which runs `prerouting` before the
+//! bridge's `input`, it is undone after the policies instead. That also catches a packet which a
+//! flush has overtaken on its way to them.
+//!
+//! **DNAT within the bridge,** as by kube-proxy, may leave by the bridge itself before any
+//! `postrouting`: `br_netfilter` sends it that way while it resolves the neighbour. So a frame to
+//! the bridge's address is marked in `prerouting` already.
+
+pub(super) mod new_ports;
+pub(super) mod programs;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use weft_nftables::ether_type::{ARP, IPV6};
+use weft_nftables::field::{ETHER_DADDR, IIFNAME, META_MARK, OIFNAME};
+use weft_nftables::protocol::ICMPV6;
+use weft_nftables::{
+    Chain, Element, Family, Key, Rule, RuleBuilder, Set, Table, TableChange, TableId,
+};
+
+use super::host_rules::HostRules;
+use crate::MacAddr;
+use crate::names::{BridgeName, GROUP, LATCH, table_name};
+use crate::pipeline::{self, MARK_ARRIVED, MARK_JUDGED};
+use crate::policy::Enforcement;
+
+const WHAT: &str = "latch";
+const ARRIVE: &str = "arrive";
+const LEAVE: &str = "leave";
+const UNMARK: &str = "unmark";
+const UPWARD: &str = "upward";
+const CONFIRM: &str = "confirm";
+const OTHERS: &str = "others";
+
+/// The families of the two tables.
+pub(super) const FAMILIES: [Family; 2] = [Family::Bridge, Family::Inet];
+
+/// What the latch covers besides the bridge itself.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Latch {
+    /// The MAC address of the bridge.
+    mac: MacAddr,
+    /// Whether a rule restricts the frames between the bridge's ports.
+    pub(super) covers_ports: bool,
+    /// Whether the checksums of containers' fragments must be complete before policies judge them.
+    pub(super) completes_checksums: bool,
+    /// The containers' ports on Docker's gateway bridge. Empty unless `covers_ports`.
+    pub(super) others: BTreeSet<String>,
+}
+
+impl Latch {
+    /// Returns the latch for these rules.
+    pub fn new(mac: MacAddr, rules: &HostRules, enforcement: &Enforcement) -> Self {
+        let has_policies = enforcement.is_protected();
+        // In an encrypted cluster, only the source filter keeps VXLAN within the trusted subnets.
+        let has_plaintext = rules.vxlan_interfaces.is_some() && !rules.leaks.ranges.is_empty();
+        let others = rules.gateway_checks.keys().filter(|_| has_policies);
+        Self {
+            mac,
+            covers_ports: has_policies || has_plaintext,
+            completes_checksums: has_policies,
+            others: others.cloned().collect(),
+        }
+    }
+
+    /// Plans the table without its base chains, which marks nothing yet.
+    pub(super) fn plan_closed(family: Family, bridge: &BridgeName) -> Vec<TableChange> {
+        let bare = Self {
+            mac: MacAddr::ZERO,
+            covers_ports: false,
+            completes_checksums: false,
+            others: BTreeSet::new(),
+        };
+        let mut table = bare.table(family, bridge);
+        table.chains.retain(|_, chain| chain.base.is_none());
+        Table::plan(Some(&table), None, WHAT, "closed")
+    }
+
+    /// Plans the rest of an existing table. These changes fail if a flush has removed the table,
+    /// and with it the rules for which it would vouch.
+    pub(super) fn plan_open(
+        &self,
+        family: Family,
+        bridge: &BridgeName,
+        found: Option<&Table>,
+    ) -> Vec<TableChange> {
+        let Some(found) = found else {
+            return Vec::new();
+        };
+        let table = self.table(family, bridge);
+        if found.has_base_chain() {
+            return Table::plan_parts(Some(&table), Some(found), WHAT, "open");
+        }
+        let mut closed = table.clone();
+        let hooked = closed.chains.extract_if(.., |_, one| one.base.is_some());
+        let chains = hooked.collect();
+        let mut changes = Table::plan_parts(Some(&closed), Some(found), WHAT, "closed");
+        changes.push(TableChange::Extend {
+            what: WHAT,
+            chains,
+            sets: BTreeMap::new(),
+        });
+        changes
+    }
+
+    fn table(&self, family: Family, bridge: &BridgeName) -> Table {
+        let mut table = Table::default();
+        let leave = Rule::new("judged").mark_or(MARK_JUDGED).accept();
+        add_mapped(&mut table, LEAVE, vec![leave]);
+        if family == Family::Bridge {
+            self.add_frame_rules(&mut table, bridge);
+        } else {
+            self.add_packet_rules(&mut table, bridge);
+        }
+        table
+    }
+
+    fn add_frame_rules(&self, table: &mut Table, bridge: &BridgeName) {
+        let prefixes = [bridge.host_veths().into_bytes(), bridge.uplinks()];
+        let input = prefixes.iter().map(|prefix| {
+            let rule = Rule::new("to this host").starts_with(IIFNAME, prefix);
+            rule.goto(UPWARD)
+        });
+        // Another program may have added a port, whose machine must find the bridge's address.
+        let resolution = [
+            Rule::new("ARP").meta_protocol(ARP),
+            Rule::new("ICMPv6").meta_protocol(IPV6).l4proto(ICMPV6),
+        ];
+        let input = input.chain(resolution.map(|rule| through(rule, ARRIVE)));
+        table.add_chain("input", pipeline::LATCH_ARRIVAL.with(input.collect()));
+        let to_bridge = Rule::new("to the bridge").eq(ETHER_DADDR, self.mac.octets());
+        let prerouting = vec![through(to_bridge, ARRIVE)];
+        table.add_chain("prerouting", pipeline::LATCH_UNICAST.with(prerouting));
+        table.add_chain(UPWARD, or_drop(ARRIVE));
+        let arrive = vec![
+            Rule::new("unmarked").mark(0).mark_set(MARK_ARRIVED).build(),
+            Rule::new("marked").accept(),
+        ];
+        add_mapped(table, ARRIVE, arrive);
+
+        table.add_set(OTHERS, Set::interfaces(&self.others));
+        if self.covers_ports {
+            let to_port = || Rule::new("to a port");
+            let ours = prefixes.map(|prefix| to_port().starts_with(OIFNAME, prefix));
+            let all = ours.into_iter().chain([to_port().oifname_in(OTHERS)]);
+            let rules = all.map(|rule| through(rule, LEAVE)).collect();
+            table.add_chain("postrouting", pipeline::LATCH_PORTS.with(rules));
+        }
+    }
+
+    fn add_packet_rules(&self, table: &mut Table, bridge: &BridgeName) {
+        let arrived = || Rule::new("from the bridge").mark(MARK_ARRIVED);
+        let prerouting = vec![arrived().mark_set(0).build()];
+        table.add_chain("prerouting", pipeline::LATCH_UNMARK.with(prerouting));
+        if self.covers_ports {
+            let input = vec![arrived().goto(CONFIRM)];
+            table.add_chain("input", pipeline::LATCH_INPUT.with(input));
+        }
+
+        // A bridged frame has the mark already, unless another program has overwritten it.
+        let to_bridge = Rule::new("to the bridge")
+            .bits_eq(META_MARK, MARK_JUDGED, 0)
+            .oifgroup(GROUP)
+            .oifname(bridge.as_str());
+        let postrouting = vec![through(to_bridge, LEAVE), arrived().goto(CONFIRM)];
+        table.add_chain("postrouting", pipeline::LATCH_BRIDGE.with(postrouting));
+        table.add_chain(CONFIRM, or_drop(UNMARK));
+        let unmark = Rule::new("judged").mark_set(0).accept();
+        add_mapped(table, UNMARK, vec![unmark]);
+    }
+}
+
+/// Adds a chain, and a map of the same name that leads every packet there.
+fn add_mapped(table: &mut Table, name: &str, rules: Vec<Rule>) {
+    let elements = [0, MARK_JUDGED].map(|mark| Element::MarkChain(mark, name.to_owned()));
+    let map = Set {
+        // With a size, the kernel takes its fastest hash table.
+        size: 2,
+        ..Set::chains(Key::Mark, elements.into_iter().collect())
+    };
+    table.add_set(name, map);
+    table.add_chain(name, Chain::regular(rules));
+}
+
+/// Ends a rule with a jump through the map of [`add_mapped`].
+fn through(rule: RuleBuilder, map: &str) -> Rule {
+    rule.bits_vmap(META_MARK, MARK_JUDGED, map)
+}
+
+/// Returns a chain that leads through this map, or drops if a flush has emptied it.
+fn or_drop(map: &str) -> Chain {
+    Chain::regular([
+        through(Rule::new("the rules are in place"), map),
+        Rule::new("a flush is under way").drop(),
+    ])
+}
+
+/// Identifies one of the two tables.
+pub(super) fn table_id(family: Family, bridge: &BridgeName) -> TableId {
+    TableId {
+        family,
+        name: table_name(LATCH, bridge),
+        what: WHAT,
+    }
+}

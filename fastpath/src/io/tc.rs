@@ -1,0 +1,240 @@
+//! Traffic control (tc): the `clsact` qdisc of an interface, and classic BPF filters on its hooks.
+
+use std::collections::BTreeMap;
+
+use netlink_packet_core::{
+    DefaultNla, Emitable as _, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL,
+};
+use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::tc::{
+    TcAction, TcActionAttribute, TcActionMirror, TcActionMirrorOption, TcActionOption,
+    TcActionType, TcAttribute, TcBpfFlags, TcFilterBpf, TcFilterBpfOption, TcFilterU32Option,
+    TcHandle, TcMessage, TcMirror, TcMirrorActionType, TcOption,
+};
+
+use super::netlink::{Kernel, ask, retry_while_busy};
+use crate::error::Error;
+
+const CLSACT: &str = "clsact";
+/// The handle of an `ingress` or a `clsact` qdisc. An interface can have only one of the two.
+const HANDLE: TcHandle = TcHandle {
+    major: u16::MAX,
+    minor: 0,
+};
+const TCA_BPF_ACT: u16 = 1;
+const TCA_BPF_OPS_LEN: u16 = 4;
+const TCA_BPF_OPS: u16 = 5;
+/// `ETH_P_ALL`.
+const ALL_PROTOCOLS: u16 = 3;
+
+/// The qdisc that holds an interface's filters.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Qdisc {
+    /// It has both hooks.
+    Clsact,
+    /// It has no egress hook.
+    Ingress,
+}
+
+/// A hook of the `clsact` qdisc.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Hook {
+    Ingress,
+    Egress,
+}
+
+/// A filter. Its hook, priority and handle identify it on an interface.
+#[derive(Clone, Copy)]
+pub(crate) struct Filter {
+    pub(crate) hook: Hook,
+    pub(crate) priority: u16,
+    pub(crate) handle: u32,
+    pub(crate) program: &'static [libc::sock_filter],
+    /// The index of the interface to which matching frames go. Without one, the program returns
+    /// the verdict.
+    pub(crate) redirect: Option<u32>,
+}
+
+/// Returns the qdisc of each interface that has one, by ifindex.
+pub(crate) async fn qdiscs(kernel: &Kernel) -> Result<BTreeMap<u32, Qdisc>, Error> {
+    let request = RouteNetlinkMessage::GetQueueDiscipline(TcMessage::default());
+    let mut found = BTreeMap::new();
+    for row in dump(kernel, "qdiscs", &request).await? {
+        if let RouteNetlinkMessage::NewQueueDiscipline(qdisc) = row
+            && qdisc.header.parent == TcHandle::CLSACT
+        {
+            let is_clsact = qdisc.attributes.contains(&kind(CLSACT));
+            let kind = if is_clsact {
+                Qdisc::Clsact
+            } else {
+                Qdisc::Ingress
+            };
+            found.insert(qdisc.header.index.cast_unsigned(), kind);
+        }
+    }
+    Ok(found)
+}
+
+/// The traffic control of one interface.
+pub(crate) struct Device<'a> {
+    pub(crate) kernel: &'a Kernel,
+    pub(crate) name: &'a str,
+    pub(crate) index: u32,
+}
+
+impl Device<'_> {
+    /// Adds the `clsact` qdisc. Fails with `EEXIST` if there is a [`Qdisc`].
+    pub(crate) async fn add_clsact(&self) -> Result<(), Error> {
+        let mut message = self.message(TcHandle::CLSACT, HANDLE);
+        message.attributes.push(kind(CLSACT));
+        let request = RouteNetlinkMessage::NewQueueDiscipline(message);
+        self.send("add a qdisc to", request, NLM_F_CREATE | NLM_F_EXCL)
+            .await
+    }
+
+    /// Removes the [`Qdisc`], with its filters.
+    pub(crate) async fn remove_qdisc(&self) -> Result<(), Error> {
+        let message = self.message(TcHandle::CLSACT, HANDLE);
+        let request = RouteNetlinkMessage::DelQueueDiscipline(message);
+        self.send("remove a qdisc from", request, 0).await
+    }
+
+    /// Adds a filter, or replaces it in one step.
+    pub(crate) async fn write(&self, filter: Filter) -> Result<(), Error> {
+        let mut message = self.filter_message(filter);
+        let options = options(filter).into_iter().map(TcOption::Bpf).collect();
+        message.attributes.push(TcAttribute::Options(options));
+        let request = RouteNetlinkMessage::NewTrafficFilter(message);
+        self.send("add a tc filter to", request, NLM_F_CREATE).await
+    }
+
+    /// Removes a filter, if it is there.
+    pub(crate) async fn remove(&self, filter: Filter) -> Result<(), Error> {
+        let request = RouteNetlinkMessage::DelTrafficFilter(self.filter_message(filter));
+        match self.send("remove a tc filter from", request, 0).await {
+            // `EINVAL` stands for a missing qdisc or chain, or for a filter of another kind, and
+            // `EOPNOTSUPP` for another program's shared block.
+            Err(error)
+                if error.is(&[libc::ENOENT, libc::EINVAL, libc::ENODEV, libc::EOPNOTSUPP]) =>
+            {
+                Ok(())
+            }
+            result => result,
+        }
+    }
+
+    /// Returns the indexes of the interfaces to which the `u32` filters of the `ingress` qdisc
+    /// redirect; `None` if it has a filter of another kind.
+    pub(crate) async fn redirections(&self) -> Result<Option<Vec<u32>>, Error> {
+        let request = RouteNetlinkMessage::GetTrafficFilter(self.message(HANDLE, TcHandle::UNSPEC));
+        let mut targets = Vec::new();
+        for row in dump(self.kernel, "tc filters", &request).await? {
+            let RouteNetlinkMessage::NewTrafficFilter(filter) = row else {
+                continue;
+            };
+            if !filter.attributes.contains(&kind("u32")) {
+                return Ok(None);
+            }
+            targets.extend(filter.attributes.iter().flat_map(targets_of));
+        }
+        Ok(Some(targets))
+    }
+
+    fn message(&self, parent: TcHandle, handle: TcHandle) -> TcMessage {
+        let mut message = TcMessage::with_index(self.index.cast_signed());
+        message.header.parent = parent;
+        message.header.handle = handle;
+        message
+    }
+
+    fn filter_message(&self, filter: Filter) -> TcMessage {
+        let minor = match filter.hook {
+            Hook::Ingress => TcHandle::MIN_INGRESS,
+            Hook::Egress => TcHandle::MIN_EGRESS,
+        };
+        let mut message = self.message(TcHandle { minor, ..HANDLE }, filter.handle.into());
+        message.header.info = u32::from(filter.priority) << 16 | u32::from(ALL_PROTOCOLS.to_be());
+        message.attributes.push(kind(TcFilterBpf::KIND));
+        message
+    }
+
+    async fn send(
+        &self,
+        operation: &'static str,
+        request: RouteNetlinkMessage,
+        flags: u16,
+    ) -> Result<(), Error> {
+        let request = self.kernel.send(request, flags | NLM_F_ACK);
+        ask(self.name, operation, request).await.map(drop)
+    }
+}
+
+async fn dump(
+    kernel: &Kernel,
+    object: &str,
+    request: &RouteNetlinkMessage,
+) -> Result<Vec<RouteNetlinkMessage>, Error> {
+    retry_while_busy(object, "list", || kernel.send(request.clone(), NLM_F_DUMP)).await
+}
+
+fn kind(name: &str) -> TcAttribute {
+    TcAttribute::Kind(name.to_owned())
+}
+
+fn options(filter: Filter) -> [TcFilterBpfOption; 3] {
+    let raw = |kind, value| TcFilterBpfOption::Other(DefaultNla::new(kind, value));
+    let mut instructions = Vec::new();
+    for step in filter.program {
+        instructions.extend(step.code.to_ne_bytes());
+        instructions.extend([step.jt, step.jf]);
+        instructions.extend(step.k.to_ne_bytes());
+    }
+    let length = u16::try_from(filter.program.len()).expect("our programs are short");
+    let verdict = match filter.redirect {
+        Some(index) => raw(TCA_BPF_ACT, redirection(index)),
+        None => TcFilterBpfOption::Flags(TcBpfFlags::DirectAction),
+    };
+    [
+        raw(TCA_BPF_OPS_LEN, length.to_ne_bytes().into()),
+        raw(TCA_BPF_OPS, instructions),
+        verdict,
+    ]
+}
+
+/// Encodes `action mirred egress redirect dev <index>`.
+fn redirection(index: u32) -> Vec<u8> {
+    let mut mirror = TcMirror::default();
+    mirror.generic.action = TcActionType::Stolen;
+    mirror.eaction = TcMirrorActionType::EgressRedir;
+    mirror.ifindex = index;
+    let parameters = TcActionOption::Mirror(TcActionMirrorOption::Parms(mirror));
+    let mut action = TcAction::default();
+    action.attributes = vec![
+        TcActionAttribute::Kind(TcActionMirror::KIND.to_owned()),
+        TcActionAttribute::Options(vec![parameters]),
+    ];
+    let mut bytes = vec![0; action.buffer_len()];
+    action.emit(&mut bytes);
+    bytes
+}
+
+/// Returns the interfaces that the `mirred` actions in an attribute of a `u32` filter name.
+fn targets_of(attribute: &TcAttribute) -> Vec<u32> {
+    let TcAttribute::Options(options) = attribute else {
+        return Vec::new();
+    };
+    let actions = options.iter().filter_map(|option| match option {
+        TcOption::U32(TcFilterU32Option::Action(actions)) => Some(actions),
+        _ => None,
+    });
+    let attributes = actions.flatten().flat_map(|action| &action.attributes);
+    let options = attributes.filter_map(|attribute| match attribute {
+        TcActionAttribute::Options(options) => Some(options),
+        _ => None,
+    });
+    let targets = options.flatten().filter_map(|option| match option {
+        TcActionOption::Mirror(TcActionMirrorOption::Parms(mirror)) => Some(mirror.ifindex),
+        _ => None,
+    });
+    targets.collect()
+}
