@@ -192,7 +192,7 @@ base_chains! {
 pub const FILTER_PRIORITY: u16 = 7;
 
 numbers! {
-    /// The priorities of routing rules. They precede those of VPNs, which would take all traffic.
+    /// The priorities of routing rules. Those for subnets precede a VPN's, which would take all.
     ROUTING_RULES: u32;
     RULE_VRF = 675, "Packets in a VRF skip all of these rules";
     RULE_FROM_CONTAINERS = 676, "Packets from containers skip the next rule";
@@ -201,6 +201,7 @@ numbers! {
     RULE_BYPASS = 679, "The mesh, the API server, replies to a NIC and narrower routes skip 680";
     RULE_GUARD = 680, "All else for a remote subnet goes into the overlay, or nowhere";
     RULE_END = 681, "Does nothing; the host's own rules follow";
+    RULE_LEAKS = 32_765, "With a secret: a container's address leads to the bridge, or nowhere";
 }
 
 numbers! {
@@ -251,6 +252,14 @@ pub(crate) fn marks_of(bridge: &BridgeName) -> u32 {
 /// guard its ranges have it too.
 pub(crate) fn route_marks_of(bridge: &BridgeName) -> u32 {
     MARKS_OF_ROUTES | hash_of(bridge)
+}
+
+/// The first byte of the number of a bridge's routing table against leaks.
+pub(crate) const LEAK_TABLES: u8 = 0x78;
+
+/// Returns the number of that table.
+pub(crate) fn leak_routes_of(bridge: &BridgeName) -> u32 {
+    u32::from(LEAK_TABLES) << 24 | hash_of(bridge)
 }
 
 /// Returns the second byte of a bridge's marks, which lets two clusters share a host.

@@ -51,6 +51,8 @@ pub enum Component {
     RangeGuard,
     /// The nftables rules that keep those packets off foreign routes.
     LeakFilter,
+    /// The routes and routing rules that do the same.
+    LeakRoutes,
     /// The nftables tables of the latch.
     Latch,
     /// Our tc filters.
@@ -90,6 +92,7 @@ impl Component {
             Self::Policies => "policies",
             Self::SourceFilter
             | Self::LeakFilter
+            | Self::LeakRoutes
             | Self::Latch
             | Self::Filters
             | Self::FilterSupport

@@ -5,6 +5,7 @@ mod affecting;
 mod close_wait;
 #[expect(clippy::wildcard_enum_match_arm, reason = "newer kernels send more")]
 mod inspector;
+mod leaks;
 mod named;
 mod neighbours;
 mod ranges;
@@ -26,6 +27,7 @@ use super::routes::Overlap;
 use super::settings::{MARK_IS_VALID, Nics, Setting, needed};
 use super::{Needs, routes as check};
 use crate::error::Error;
+use crate::firewall::leaks::LeakFilter;
 use crate::io::netlink::{Kernel, all};
 use crate::io::{routes, settings, sys};
 use crate::link::io::{apply, observe};
@@ -97,8 +99,17 @@ impl Prerequisites {
         ranges::add_unreachable(&self.kernel, &self.bridge, prefixes).await
     }
 
-    /// Removes the routes of `guard_ranges`, and resets the sysctls that Weft has set.
+    /// Has routing refuse what the leak filter drops.
+    ///
+    /// # Errors
+    /// Fails if a netlink request times out, or the kernel rejects a route or a rule.
+    pub async fn guard_leaks(&self, filter: &LeakFilter) -> Result<(), Error> {
+        leaks::converge(&self.kernel, &self.bridge, filter).await
+    }
+
+    /// Removes the routes of both guards, and resets the sysctls that Weft has set.
     pub(crate) async fn teardown(&self) -> Result<(), Error> {
+        self.guard_leaks(&LeakFilter::default()).await?;
         close_wait::restore(&self.kernel).await?;
         for nic in settings::interfaces() {
             let path = format!("net/ipv4/conf/{nic}/src_valid_mark");

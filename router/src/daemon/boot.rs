@@ -2,8 +2,8 @@
 //!
 //! The network is not up yet, so the host's own routes are unknown. The guard routes therefore go
 //! into the main table with a high metric, where every equal or narrower route beats them. The
-//! router removes those of subnets once it has written its own. The leak filter keeps the
-//! packets for containers off those narrower routes.
+//! router removes those of subnets once it has written its own. The leak filter and its routing
+//! rules keep the packets for containers off those narrower routes.
 
 use std::collections::BTreeSet;
 
@@ -39,6 +39,7 @@ pub fn guard(config: &Config) -> anyhow::Result<()> {
         if !leaks.used.is_empty() {
             let table = leak_table(fastpath.bridge(), &leaks);
             fastpath.firewall.converge(&table)?;
+            fastpath.prerequisites.guard_leaks(&leaks).await?;
         }
         Ok(())
     })

@@ -182,6 +182,7 @@ impl Changed {
             routes: true,
             settings: true,
             inner_mtus: true,
+            leaks: true,
             ..Self::default()
         }
     }

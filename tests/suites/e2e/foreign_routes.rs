@@ -112,9 +112,16 @@ fn a_foreign_route_takes_no_packet_out_of_the_overlay() -> Result<()> {
         expect_only("external", &socket, host, &send("external", "10.37.1.2"))?;
         expect_no_leak("beside")?;
 
+        host.shell("kill -KILL $(cat /var/lib/weft/lock); flock /var/lib/weft/lock true")?;
+        host.shell("nft flush ruleset")?;
+        expect_no_leak("flushed")?;
+
         host.power_off()?;
+        host.shell("for ip in -4 -4 -6 -6; do ip $ip rule del priority 32765; done")?;
         host.shell(&format!("set -e; ./weft launch --guard; {LAN}; {divert}"))?;
         expect_no_leak("booting")?;
+        host.shell("nft flush ruleset")?;
+        expect_no_leak("booting-and-flushed")?;
         host.shell("./weft init")?;
         expect_no_leak("rebooted")?;
 

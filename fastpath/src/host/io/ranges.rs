@@ -9,7 +9,7 @@
 //!
 //! A range is a prefix from which containers get their addresses. Its two halves beat a foreign
 //! route of the range's own length, whatever that route's metric and age. All are in the main
-//! table, because a single routing rule slows every lookup of the host down.
+//! table, so that a host without a secret needs no routing rule, which slows every lookup down.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -102,7 +102,9 @@ pub(super) async fn retain(
     let is_obsolete = |route: &RouteMessage| {
         let is_to_bridge = route.header.kind == RouteType::Unicast;
         let wanted = if is_to_bridge { &halves } else { ranges };
-        is_ours(route, bridge) && destination(route).is_some_and(|to| !wanted.contains(&to))
+        route.header.table == RouteHeader::RT_TABLE_MAIN
+            && is_ours(route, bridge)
+            && destination(route).is_some_and(|to| !wanted.contains(&to))
     };
     let found = dump_matching(|route| route.protocol == RouteProtocol::Kernel)?;
     for route in found.into_iter().filter(is_obsolete) {
@@ -119,7 +121,7 @@ async fn remove(kernel: &Kernel, route: RouteMessage) -> Result<(), Error> {
     }
 }
 
-fn route(range: IpNet, kind: RouteType, metric: u32) -> RouteMessage {
+pub(super) fn route(range: IpNet, kind: RouteType, metric: u32) -> RouteMessage {
     let mut route = RouteMessage::default();
     route.header.address_family = family(range.addr().is_ipv4());
     route.header.destination_prefix_length = range.prefix_len();

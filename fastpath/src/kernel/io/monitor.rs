@@ -15,6 +15,7 @@ use netlink_packet_core::{
     NLA_HEADER_SIZE, NetlinkBuffer, NetlinkMessage, NetlinkPayload, NlasIterator,
 };
 use netlink_packet_route::neighbour::{NeighbourAttribute, NeighbourMessage};
+use netlink_packet_route::route::{RouteAttribute, RouteMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use netlink_sys::{AsyncSocket, SocketAddr, TokioSocket};
@@ -28,6 +29,7 @@ use crate::error::{Error, TEMPORARY};
 use crate::io::bpf::{ACCEPT, DROP, EQUAL, SHORT_AT, step};
 use crate::io::{routes, sys};
 use crate::link::io::fdb::{NEIGHBOUR_MARK, ip};
+use crate::pipeline::LEAK_TABLES;
 use crate::vip::io::vip_mark;
 
 /// How long notifications are coalesced before they are reported. Attaching one container causes a
@@ -251,7 +253,8 @@ fn read_route_message(bytes: &[u8]) -> Option<KernelNotification> {
     };
     match message {
         RouteNetlinkMessage::NewRoute(route) | RouteNetlinkMessage::DelRoute(route) => {
-            routes::destination(&route).map(KernelNotification::Route)
+            let destination = routes::destination(&route).filter(|_| !is_against_leaks(&route));
+            destination.map(KernelNotification::Route)
         }
         // Ignore address notifications for VIPs, because every refresh of a VIP's lifetime causes
         // one.
@@ -295,6 +298,14 @@ fn interface_of(kind: u16, payload: &[u8]) -> Option<u32> {
     };
     // The sysctls `all` and `default` have negative indexes.
     i32::from_ne_bytes(index).try_into().ok()
+}
+
+/// Whether a route is one of ours that come and go with containers. Each would otherwise cause a
+/// dump of all routes. The resync restores them.
+fn is_against_leaks(route: &RouteMessage) -> bool {
+    route.attributes.iter().any(|attribute| {
+        matches!(attribute, RouteAttribute::Table(table) if table.to_be_bytes()[0] == LEAK_TABLES)
+    })
 }
 
 /// Classifies the removal of an FDB or neighbour entry; `None` for a neighbour that is not ours.

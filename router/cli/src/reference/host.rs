@@ -33,8 +33,8 @@ rules to it.
 ## Routing
 
 The main table has routes for the container range, with metrics that begin with `0x76`: its two
-halves lead to the bridge, and an `unreachable` route outlasts it. Routed subnets and egress IPs add
-these rules:
+halves lead to the bridge, and an `unreachable` route outlasts it. Routed subnets, egress IPs and a
+secret add these rules:
 
 | Priority | What it does |
 |--:|---|

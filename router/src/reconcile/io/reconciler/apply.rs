@@ -423,6 +423,10 @@ async fn maintain_prerequisites(
         let result = prerequisites.guard_ranges(&needs, have_guard).await;
         problems.set(Component::RangeGuard, result.err());
     }
+    if changed.routes || changed.leaks {
+        let result = prerequisites.guard_leaks(&desired.local.rules.leaks).await;
+        problems.set(Component::LeakRoutes, result.err());
+    }
     // For the same reason, a route problem is checked again after a link change.
     let may_be_outdated = changed.links || changed.leaks;
     if changed.routes || (may_be_outdated && problems.of(Component::Routes).is_some()) {
