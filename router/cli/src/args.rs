@@ -305,7 +305,7 @@ pub(super) struct Capture {
     /// Only traffic to and from containers on this peer
     #[arg(long, value_name = "PEER")]
     pub peer: Option<String>,
-    /// Only traffic of this container (name, ID, network namespace or IP address)
+    /// Only traffic of this container (name, pod name, ID, network namespace or IP address)
     #[arg(long, value_name = "CONTAINER")]
     pub container: Option<String>,
     /// Write a pcap file for Wireshark or tcpdump; '-' for stdout

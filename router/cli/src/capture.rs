@@ -82,8 +82,9 @@ pub(super) fn run(context: &mut Context<'_>, arguments: &Capture) -> Result<Exit
     Ok(ExitCode::Done)
 }
 
-/// Returns the host veth of the container with this name, ID, network namespace or IP address.
-fn host_veth(status: &Status, name: &str) -> Result<String, CliError> {
+/// Finds the container with this name, ID, network namespace or IP address. A pod's name may lack
+/// its namespace.
+fn find<'a>(attachments: &'a [Attachment], name: &str) -> Result<&'a Attachment, CliError> {
     let path_suffix = format!("/{name}");
     let is_named = |one: &&Attachment| {
         let has_address = one
@@ -96,11 +97,31 @@ fn host_veth(status: &Status, name: &str) -> Result<String, CliError> {
             || one.netns == name
             || one.netns.ends_with(&path_suffix)
             || has_address
+            || one.pod.as_ref().is_some_and(|pod| pod.to_string() == name)
     };
-    let Some(found) = status.attachments.iter().find(is_named) else {
+    if let Some(found) = attachments.iter().find(is_named) {
+        return Ok(found);
+    }
+
+    let mut pods = attachments.iter().filter_map(|one| {
+        let pod = one.pod.as_ref().filter(|pod| pod.name == name)?;
+        Some((pod, one))
+    });
+    let Some((pod, found)) = pods.next() else {
         let text = format!("no local container named {name}; see `weft status attachments`");
         return Err(ApiError::failed(text).into());
     };
+    if let Some((other, _)) = pods.find(|(other, _)| *other != pod) {
+        return Err(CliError::Usage(format!(
+            "several local pods are named {name}; specify one, such as {pod} or {other}"
+        )));
+    }
+    Ok(found)
+}
+
+/// Returns the host veth of the container that [`find`] finds.
+fn host_veth(status: &Status, name: &str) -> Result<String, CliError> {
+    let found = find(&status.attachments, name)?;
     let bridge: BridgeName = status
         .bridge
         .parse()
@@ -225,6 +246,22 @@ mod tests {
     use etherparse::PacketBuilder;
 
     use super::*;
+
+    #[test]
+    fn a_pod_needs_its_namespace_only_if_its_name_is_ambiguous() {
+        let pods = [("shop", "db"), ("shop", "web"), ("blog", "db")].map(|(namespace, name)| {
+            let pod = serde_json::json!({
+                "id": format!("{namespace}-{name}"), "pod": {"namespace": namespace, "name": name},
+                "netns": "", "interface": "eth0", "mac": "", "addresses": [], "state": "ok",
+            });
+            serde_json::from_value::<Attachment>(pod).unwrap()
+        });
+        let id = |name| find(&pods, name).map(|found| found.id.as_str());
+        assert_eq!(id("web").unwrap(), "shop-web");
+        assert_eq!(id("blog/db").unwrap(), "blog-db");
+        assert!(matches!(id("db"), Err(CliError::Usage(text)) if text.contains("shop/db")));
+        assert!(id("blog/web").is_err());
+    }
 
     #[test]
     fn an_ipv6_address_before_a_port_is_in_brackets() {
