@@ -6,8 +6,14 @@
 //! the watch caches match that read, and only then does the router attach it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
 
 use weft_policy::{Labels, Object};
+
+/// How long direct reads may differ from the watch caches in the same way. Watches lag less.
+const DISAGREEMENT_LIMIT: Duration = Duration::from_secs(10);
+/// The least time between two new lists for that reason. It spares a server that is overloaded.
+const RELIST_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A pod on this node.
 #[derive(Clone, Debug)]
@@ -106,6 +112,46 @@ impl Confirmations {
     }
 }
 
+/// Finds watch caches that have lost a change for good, as when a restored etcd has passed their
+/// version before this node could ask for it.
+#[derive(Debug, Default)]
+pub struct Disagreements {
+    /// For each namespace, since when the server and the caches have had these two snapshots.
+    open: BTreeMap<String, (Instant, [Snapshot; 2])>,
+    relisted: Option<Instant>,
+}
+
+impl Disagreements {
+    /// Compares a direct read of a namespace with the caches. Returns whether they must list again.
+    pub fn handle_read(
+        &mut self,
+        namespace: &str,
+        read: Snapshot,
+        watched: Snapshot,
+        now: Instant,
+    ) -> bool {
+        // A namespace is read only while a pod waits.
+        self.open
+            .retain(|_, (since, _)| now < *since + RELIST_INTERVAL);
+        let before = self.open.remove(namespace);
+        if read == watched {
+            return false;
+        }
+        let pair = [read, watched];
+        let since = before
+            .filter(|(_, known)| *known == pair)
+            .map_or(now, |(since, _)| since);
+        self.open.insert(namespace.to_owned(), (since, pair));
+
+        let has_rested = self.relisted.is_none_or(|at| at + RELIST_INTERVAL <= now);
+        let is_due = has_rested && since + DISAGREEMENT_LIMIT <= now;
+        if is_due {
+            self.relisted = Some(now);
+        }
+        is_due
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use weft_policy::Kind;
@@ -143,6 +189,24 @@ mod tests {
         assert!(
             confirmations.handle_pods(&pods).is_empty() && confirmations.confirmed().contains("1")
         );
+    }
+
+    #[test]
+    fn only_a_lasting_disagreement_lists_again_and_at_most_once_a_minute() {
+        #[expect(clippy::disallowed_methods, reason = "virtual time starts somewhere")]
+        let start = Instant::now();
+        let relists = |read: fn(u64) -> String| {
+            let mut disagreements = Disagreements::default();
+            let is_due = |second: &u64| {
+                let now = start + Duration::from_secs(*second);
+                let read = snapshot(&[&read(*second)]);
+                disagreements.handle_read("shop", read, snapshot(&["a"]), now)
+            };
+            (0..100).step_by(2).filter(is_due).collect::<Vec<_>>()
+        };
+        assert_eq!(relists(|_| "b".to_owned()), [10, 70]);
+        assert!(relists(|_| "a".to_owned()).is_empty());
+        assert!(relists(|second| (second / 6).to_string()).is_empty());
     }
 
     #[test]

@@ -8,6 +8,7 @@ pub(crate) mod error_log;
 pub(crate) mod files;
 mod handover;
 pub(crate) mod launcher;
+pub(crate) mod list_watch;
 pub(crate) mod other_network;
 pub(crate) mod pod_directory;
 mod pod_object;

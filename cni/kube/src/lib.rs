@@ -25,6 +25,7 @@ pub mod other_network;
 pub mod pods;
 pub mod policies;
 pub mod range;
+pub mod reflector;
 pub mod scope;
 pub mod services;
 pub mod trial;

@@ -38,11 +38,12 @@ use weft_kube::scope::reservation_keeper;
 use weft_kube::services::{Assigner, Pool};
 use weft_program::{flags, log, value};
 
-use io::api_server::ApiServer;
+use io::api_server::{ApiServer, watch_nodes};
 use io::cluster::{self, ClusterController};
 use io::error_log::ErrorLog;
 use io::files::{self, Files};
 use io::launcher::Launcher;
+use io::list_watch::Watches;
 use io::other_network::OtherNetwork;
 use io::pod_directory::PodDirectory;
 use io::range::RangeController;
@@ -232,8 +233,9 @@ async fn run_controllers(args: Args) -> Result<()> {
     let pods = watch::Sender::new(LocalPods::new());
     let other_network = OtherNetwork::new(args.cni_conf_dir, pods.subscribe());
 
+    let watches = Watches::new(api.client());
     let policies = io::policies::serve(
-        api.client(),
+        watches.clone(),
         node.clone(),
         router.clone(),
         pod.clone(),
@@ -246,7 +248,7 @@ async fn run_controllers(args: Args) -> Result<()> {
         pool: args.service_pool,
         needs_class: args.service_class_only,
     };
-    let services = io::services::serve(api.client(), node.clone(), assigner, router.clone());
+    let services = io::services::serve(watches.clone(), node.clone(), assigner, router.clone());
     let nodes = NodeReconciler {
         node,
         api,
@@ -265,7 +267,7 @@ async fn run_controllers(args: Args) -> Result<()> {
     };
 
     tokio::select! {
-        done = nodes.serve() => done,
+        done = nodes.serve(&watches) => done,
         never = policies => match never {},
         never = range_checks => match never {},
         never = services => match never {},
@@ -348,9 +350,9 @@ struct NodeReconciler {
 }
 
 impl NodeReconciler {
-    async fn serve(mut self) -> Result<()> {
+    async fn serve(mut self, watches: &Watches) -> Result<()> {
         let mut terminated = signal(SignalKind::terminate())?;
-        let mut watched = self.api.watch();
+        let mut watched = watch_nodes(watches);
         let mut next = Instant::now();
         loop {
             tokio::select! {

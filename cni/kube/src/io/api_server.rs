@@ -14,6 +14,7 @@ use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 use weft_kube::node::{Network, Node, Nodes, PEER_ANNOTATION};
 
+use super::list_watch::Watches;
 use super::watch_cache::WatchCache;
 
 /// The node condition that network plugins clear. Some clouds set it on new nodes, which blocks
@@ -131,6 +132,11 @@ fn node(object: &NodeObject) -> Node {
     }
 }
 
+/// Returns a watch cache of all nodes.
+pub(crate) fn watch_nodes(watches: &Watches) -> WatchCache<NodeObject, Node> {
+    WatchCache::new(watches, &ApiResource::erase::<v1::Node>(&()), node)
+}
+
 /// Converts a node to a policy endpoint: its name, labels and addresses.
 pub(crate) fn endpoint(object: &NodeObject) -> weft_policy::Pod {
     let addresses = object.status.iter().flat_map(|status| &status.addresses);
@@ -209,11 +215,6 @@ impl ApiServer {
         let client = Client::try_from(config).context("cannot create the Kubernetes client")?;
         let resource = ApiResource::erase::<v1::Node>(&());
         Ok(Self(Api::all_with(client, &resource)))
-    }
-
-    /// Returns a watch cache of all nodes.
-    pub(crate) fn watch(&self) -> WatchCache<NodeObject, Node> {
-        WatchCache::new(&self.client(), &ApiResource::erase::<v1::Node>(&()), node)
     }
 
     /// The underlying client, for other resource kinds.

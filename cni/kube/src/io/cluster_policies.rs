@@ -10,18 +10,24 @@ use futures_util::future::{FutureExt as _, ready};
 use futures_util::stream::{self, StreamExt as _};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::APIGroup;
 use kube::api::{ApiResource, GetParams, GroupVersionKind, ListParams, Object};
-use kube::runtime::watcher::{Error, Event};
+use kube::runtime::watcher::Event;
 use kube::{Api, Client};
 use serde::de::IgnoredAny;
 use serde_json::Value;
+use tokio::sync::watch::Sender;
+use tokio::time::{Instant, sleep, timeout};
+use weft_kube::reflector::SILENCE_LIMIT;
 
-use super::watch_cache::{Events, is_missing, watch};
+use super::list_watch::{self, Events, Failure, Selection, Watches};
+use super::watch_cache::is_missing;
 
 const GROUP: &str = "policy.networking.k8s.io";
 /// The versions that Weft knows, the preferred one first. They have the same fields.
 const VERSIONS: [&str; 2] = ["v1beta1", "v1alpha2"];
 /// How often a missing CRD is looked for.
 const INTERVAL: Duration = Duration::from_secs(20);
+/// Retry interval after a failed search.
+const RETRY: Duration = Duration::from_secs(2);
 
 /// A `NetworkPolicy` or a `ClusterNetworkPolicy`.
 pub(super) type PolicyObject = Object<Value, IgnoredAny>;
@@ -38,32 +44,41 @@ pub(super) async fn list(client: Client) -> kube::Result<Vec<PolicyObject>> {
     Ok(served.map(|served| served.policies).unwrap_or_default())
 }
 
-/// Watches the policies. After an error it looks for the version again.
-pub(super) fn events(client: Client) -> Events<PolicyObject> {
-    let versions =
-        stream::repeat(client).then(|client| find(client, ListParams::default().limit(1)));
-    let events = versions.flat_map(|served| match served {
-        Ok(Some(served)) => until_error(watch(served.api, None)),
-        Ok(None) => {
-            // A missing CRD counts as an empty list, so that the cache becomes complete.
-            let pause = tokio::time::sleep(INTERVAL)
-                .into_stream()
-                .filter_map(|()| ready(None));
-            stream::iter([Ok(Event::Init), Ok(Event::InitDone)])
-                .chain(pause)
+/// Watches the policies. When their version is no longer served, it looks for another.
+pub(super) fn events(watches: Watches, renewed: Sender<Instant>) -> Events<PolicyObject> {
+    let versions = stream::repeat(watches.client.clone()).then(|client| async {
+        let search = find(client, ListParams::default().limit(1));
+        Ok::<_, Failure>(timeout(SILENCE_LIMIT, search).await??)
+    });
+    let pause = |time| sleep(time).into_stream().filter_map(|()| ready(None));
+    let events = versions.flat_map(move |served| match served {
+        Ok(Some(served)) => {
+            let selection = Selection {
+                path: served.api.resource_url().to_owned(),
+                ..Selection::default()
+            };
+            until_missing(list_watch::events(&watches, selection, renewed.clone()))
+                .chain(pause(RETRY))
                 .boxed()
         }
-        Err(error) => stream::iter([Err(Error::InitialListFailed(error))]).boxed(),
+        Ok(None) => {
+            // A missing CRD counts as an empty list, so that the cache becomes complete.
+            renewed.send_replace(Instant::now());
+            stream::iter([Ok(Event::Init), Ok(Event::InitDone)])
+                .chain(pause(INTERVAL))
+                .boxed()
+        }
+        Err(failure) => stream::iter([Err(failure)]).chain(pause(RETRY)).boxed(),
     });
     events.boxed()
 }
 
-/// Ends a watch after its first error.
-fn until_error(events: Events<PolicyObject>) -> Events<PolicyObject> {
+/// Ends a watch after its first 404.
+fn until_missing(events: Events<PolicyObject>) -> Events<PolicyObject> {
     let next = |events: Option<Events<PolicyObject>>| async move {
         let mut events = events?;
         let event = events.next().await?;
-        let rest = event.is_ok().then_some(events);
+        let rest = (!event.as_ref().is_err_and(Failure::is_missing)).then_some(events);
         Some((event, rest))
     };
     stream::unfold(Some(events), next).boxed()

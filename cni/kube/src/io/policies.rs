@@ -17,14 +17,13 @@ use futures_util::future::try_join3;
 use k8s_openapi::api::core::v1::{self, Node};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::api::{ApiResource, ListParams, Object as ApiObject};
-use kube::runtime::watcher;
 use kube::{Api, Client, ResourceExt as _};
 use serde::de::IgnoredAny;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 use weft_api::{ApiError, ErrorCode, PodAddresses, Problem, Request};
-use weft_kube::confirmation::{Confirmations, LocalPod, Namespace, Snapshot};
+use weft_kube::confirmation::{Confirmations, Disagreements, LocalPod, Namespace, Snapshot};
 use weft_kube::egress;
 use weft_kube::node::PEER_ANNOTATION;
 use weft_kube::other_network::LocalPods;
@@ -36,10 +35,11 @@ use weft_policy::{Kind, Object, labels};
 use super::api_server::{self, NodeObject, with_timeout};
 use super::cluster_policies::{self, PolicyObject};
 use super::error_log::ErrorLog;
+use super::list_watch::{Failure, Selection, Watches};
 use super::pod_directory::PodDirectory;
 use super::pod_object::PodObject;
 use super::router::{Router, Source};
-use super::watch_cache::{self, REPORT_INTERVAL, WatchCache};
+use super::watch_cache::{REPORT_INTERVAL, WatchCache};
 
 /// Changes within this time are coalesced into one push.
 const DEBOUNCE: Duration = Duration::from_millis(20);
@@ -60,7 +60,7 @@ type PodCache = WatchCache<PodObject, Option<Box<CachedPod>>>;
 
 /// The watch caches of all resource kinds that policies depend on.
 struct Caches {
-    client: Client,
+    watches: Watches,
     /// The name of our node.
     node: String,
     demand: Demand,
@@ -78,7 +78,7 @@ struct Caches {
 /// that expires unused static IPs. Never returns. Sends the addresses of this node's pods to
 /// `pods_here`.
 pub(crate) async fn serve(
-    client: Client,
+    watches: Watches,
     node: String,
     router: Router,
     pod: Option<PodDirectory>,
@@ -86,7 +86,8 @@ pub(crate) async fn serve(
     keeps_reservations: watch::Receiver<bool>,
     pods_here: watch::Sender<LocalPods>,
 ) -> Infallible {
-    let mut caches = Caches::watch(&client, node);
+    let mut caches = Caches::watch(&watches, node);
+    let mut disagreements = Disagreements::default();
     let mut confirmations = Confirmations::default();
     let mut reads = JoinSet::<(String, Result<Snapshot>)>::new();
     let mut pusher = Pusher::new(router);
@@ -110,6 +111,13 @@ pub(crate) async fn serve(
                 }
                 let watched = caches.snapshot(&namespace);
                 let confirmed = confirmations.handle_read(&namespace, read.as_ref().ok(), &watched);
+                let now = Instant::now().into_std();
+                if let Ok(read) = read
+                    && disagreements.handle_read(&namespace, read, watched, now)
+                {
+                    tracing::warn!(namespace, "the watches have missed a change: listing again");
+                    watches.relist_all();
+                }
                 // A push also starts the next read for pods that are still unconfirmed.
                 pusher.push_within(if confirmed { Duration::ZERO } else { RETRY });
             }
@@ -135,7 +143,7 @@ pub(crate) async fn serve(
                     Vec::new()
                 };
                 for namespace in confirmations.handle_pods(&pods) {
-                    let client = client.clone();
+                    let client = watches.client.clone();
                     reads.spawn(async move {
                         let read = read_snapshot(client, &namespace).await;
                         (namespace, read)
@@ -306,28 +314,27 @@ fn local_pods(updates: &Updates, cluster: &Cluster<'_>) -> Vec<LocalPod> {
 
 impl Caches {
     /// Starts the five watches. `node` is the name of our node.
-    fn watch(client: &Client, node: String) -> Self {
+    fn watch(watches: &Watches, node: String) -> Self {
         Self {
-            client: client.clone(),
+            watches: watches.clone(),
             node: node.clone(),
             demand: Demand::default(),
             scope: Scope::Node,
-            pods: watch_pods(client, node, Scope::Node),
+            pods: watch_pods(watches, node, Scope::Node),
             namespaces: WatchCache::new(
-                client,
+                watches,
                 &ApiResource::erase::<v1::Namespace>(&()),
                 read_namespace,
             ),
-            nodes: WatchCache::new(client, &ApiResource::erase::<Node>(&()), read_node),
+            nodes: WatchCache::new(watches, &ApiResource::erase::<Node>(&()), read_node),
             policies: WatchCache::new(
-                client,
+                watches,
                 &ApiResource::erase::<NetworkPolicy>(&()),
                 |object| policy(Kind::NetworkPolicy, object),
             ),
             cluster_policies: WatchCache::with_events(
-                client,
                 "clusternetworkpolicies",
-                cluster_policies::events,
+                |renewed| cluster_policies::events(watches.clone(), renewed),
                 |object| policy(Kind::ClusterNetworkPolicy, object),
             ),
         }
@@ -347,7 +354,7 @@ impl Caches {
             Scope::Cluster => tracing::info!(has_policies, "watching the pods of all nodes"),
         }
         self.scope = scope;
-        self.pods = watch_pods(&self.client, self.node.clone(), scope);
+        self.pods = watch_pods(&self.watches, self.node.clone(), scope);
         // Start from scratch: the new cache reports no deletion for a pod that only the old one
         // had.
         *updates = Updates::new(rand::random());
@@ -369,7 +376,7 @@ impl Caches {
 
     /// Waits until any of the caches changes, and notes that in `updates`. Returns whether the
     /// router needs a push.
-    async fn changed(&mut self, updates: &mut Updates) -> Result<bool, watcher::Error> {
+    async fn changed(&mut self, updates: &mut Updates) -> Result<bool, Failure> {
         let had_pods = self.pods.all.is_some();
         tokio::select! {
             changed = self.pods.changed() => {
@@ -415,12 +422,12 @@ impl Caches {
     }
 }
 
-fn watch_pods(client: &Client, node: String, scope: Scope) -> PodCache {
-    let selector = (scope == Scope::Node).then(|| format!("spec.nodeName={node}"));
-    let events = |client| watch_cache::watch(Api::all(client), selector);
-    WatchCache::with_events(client, "pods", events, move |pod: &PodObject| {
-        pod.read(&node)
-    })
+fn watch_pods(watches: &Watches, node: String, scope: Scope) -> PodCache {
+    let selection = Selection {
+        fields: (scope == Scope::Node).then(|| format!("spec.nodeName={node}")),
+        ..Selection::all::<PodObject>(&())
+    };
+    WatchCache::selecting(watches, selection, move |pod: &PodObject| pod.read(&node))
 }
 
 /// Reads a namespace's snapshot from the API server. A list without a `resourceVersion` is a

@@ -18,6 +18,7 @@ use weft_kube::services::{ANNOTATION, Assigner, Assignment, Family, Service};
 
 use super::api_server::with_timeout;
 use super::error_log::ErrorLog;
+use super::list_watch::Watches;
 use super::router::{Router, Source};
 use super::watch_cache::{REPORT_INTERVAL, WatchCache};
 
@@ -57,14 +58,14 @@ struct Caches {
 /// Reconciles services and never returns. With an empty pool it only sends the router an empty
 /// list.
 pub(crate) async fn serve(
-    client: Client,
+    watches: Watches,
     node: String,
     assigner: Assigner,
     router: Router,
 ) -> Infallible {
     let mut caches = Caches {
-        services: WatchCache::new(&client, &kind(), read_service),
-        slices: WatchCache::new(&client, &(), move |slice| served_here(slice, &node)),
+        services: WatchCache::new(&watches, &kind(), read_service),
+        slices: WatchCache::new(&watches, &(), move |slice| served_here(slice, &node)),
     };
     let is_off = assigner.pool.is_empty();
     if is_off {
@@ -90,7 +91,7 @@ pub(crate) async fn serve(
                 // During a rollout, the node's two Weft pods may have different pools. Only the one
                 // that runs the router writes.
                 write_at = if router.exists() {
-                    let written = caches.write(&assigner, &client).await;
+                    let written = caches.write(&assigner, &watches.client).await;
                     rejected = written.as_ref().err().and_then(rejection);
                     next_time(written, &mut error_log)
                 } else {

@@ -5,30 +5,19 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::time::Duration;
 
-use futures_util::stream::{BoxStream, StreamExt as _};
-use kube::client::Body;
-use kube::runtime::watcher::{Config, Error, Event, watcher};
-use kube::{Api, Client, Resource, ResourceExt as _};
+use futures_util::stream::StreamExt as _;
+use kube::runtime::watcher::Event;
+use kube::{Resource, ResourceExt as _};
 use serde::de::DeserializeOwned;
 use tokio::sync::watch::Sender;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::Instant;
 use weft_api::{Code, Problem};
+use weft_kube::reflector::MAX_AGE;
 
-/// The timeout of one watch request, in seconds. A connection that died silently is detected
-/// shortly after the timeout.
-const WATCH_SECONDS: u32 = 30;
-/// Retry interval after an error. There is no backoff, so that nodes converge quickly even after a
-/// long outage.
-const RETRY: Duration = Duration::from_secs(2);
-/// The timeout for the header of a response. A pooled connection may have died silently.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The age at which a cache is stale. A working watch is renewed every [`WATCH_SECONDS`].
-const MAX_AGE: Duration = Duration::from_secs(45);
+use super::list_watch::{self, Events, Failure, Selection, Watches};
+
 /// How often the users of a cache report [`WatchCache::problem`].
 pub(crate) const REPORT_INTERVAL: Duration = Duration::from_secs(5);
-
-/// The events of a watch.
-pub(crate) type Events<K> = BoxStream<'static, Result<Event<K>, Error>>;
 
 /// Caches a `T` for each object of kind `K`. The watch only makes progress while [`Self::changed`]
 /// is awaited.
@@ -44,11 +33,9 @@ pub(crate) struct WatchCache<K, T> {
     read: Box<dyn Fn(&K) -> T>,
     /// The name of the resource, such as `pods`.
     resource: String,
-    /// When the API server last completed a list or accepted a watch.
+    /// When the API server last confirmed the cache.
     renewed: Sender<Instant>,
     last_error: Option<(Instant, String)>,
-    /// The end of the pause after an error. As a field, it survives a cancelled call.
-    paused_until: Instant,
 }
 
 impl<K: Resource + Clone + Debug + DeserializeOwned + Send + 'static, T: PartialEq>
@@ -56,36 +43,41 @@ impl<K: Resource + Clone + Debug + DeserializeOwned + Send + 'static, T: Partial
 {
     /// Watches a kind in all namespaces. `read` extracts the value to cache from each object.
     pub(crate) fn new(
-        client: &Client,
+        watches: &Watches,
         kind: &K::DynamicType,
         read: impl Fn(&K) -> T + 'static,
     ) -> Self {
-        Self::with_events(
-            client,
-            &K::plural(kind),
-            |client| watch(Api::all_with(client, kind), None),
-            read,
-        )
+        Self::selecting(watches, Selection::all::<K>(kind), read)
     }
 
-    /// Like [`Self::new`], with a custom watch. `events` must use the client that it is given,
-    /// because that one tracks the age of the cache.
+    /// Like [`Self::new`], for some objects of a kind.
+    pub(crate) fn selecting(
+        watches: &Watches,
+        selection: Selection,
+        read: impl Fn(&K) -> T + 'static,
+    ) -> Self {
+        let path = selection.path.clone();
+        let resource = path.rsplit('/').next().unwrap_or_default();
+        let events = |renewed| list_watch::events(watches, selection, renewed);
+        Self::with_events(resource, events, read)
+    }
+
+    /// Like [`Self::new`], with a custom watch. That must send each time at which the server has
+    /// confirmed its events.
     pub(crate) fn with_events(
-        client: &Client,
         resource: &str,
-        events: impl FnOnce(Client) -> Events<K>,
+        events: impl FnOnce(Sender<Instant>) -> Events<K>,
         read: impl Fn(&K) -> T + 'static,
     ) -> Self {
         let renewed = Sender::new(Instant::now());
         Self {
             all: None,
             listed: BTreeMap::new(),
-            events: events(noting_renewals(client.clone(), renewed.clone())),
+            events: events(renewed.clone()),
             read: Box::new(read),
             resource: resource.to_owned(),
             renewed,
             last_error: None,
-            paused_until: Instant::now(),
         }
     }
 
@@ -124,15 +116,13 @@ impl<K: Resource + Clone + Debug + DeserializeOwned + Send + 'static, T: Partial
 
     /// Waits until [`Self::all`] has changed, and returns the names of the objects that differ.
     /// Cancel-safe. After an error, the next call resumes the watch.
-    pub(crate) async fn changed(&mut self) -> Result<Vec<String>, Error> {
+    pub(crate) async fn changed(&mut self) -> Result<Vec<String>, Failure> {
         loop {
-            sleep_until(self.paused_until).await;
             let was_listed = self.all.is_some();
             let changed = match self.events.next().await {
                 Some(Ok(event)) => self.handle_event(event),
                 Some(Err(error)) => {
-                    self.paused_until = Instant::now() + RETRY;
-                    self.last_error = Some((Instant::now(), describe(&error)));
+                    self.last_error = Some((Instant::now(), error.to_string()));
                     return Err(error);
                 }
                 None => std::future::pending().await,
@@ -181,7 +171,6 @@ impl<K: Resource + Clone + Debug + DeserializeOwned + Send + 'static, T: Partial
 
     /// Replaces the cache by the listed objects. Returns the names of those that have changed.
     fn finish_list(&mut self) -> Vec<String> {
-        self.renewed.send_replace(Instant::now());
         let listed = std::mem::take(&mut self.listed);
         let all = self.all.get_or_insert_default();
         let gone = all.extract_if(.., |name, _| !listed.contains_key(name));
@@ -193,53 +182,6 @@ impl<K: Resource + Clone + Debug + DeserializeOwned + Send + 'static, T: Partial
         }
         changed
     }
-}
-
-/// Lists and then watches, for ever.
-pub(crate) fn watch<K: Resource + Clone + Debug + DeserializeOwned + Send + 'static>(
-    api: Api<K>,
-    field_selector: Option<String>,
-) -> Events<K> {
-    let config = Config {
-        field_selector,
-        ..Config::default()
-    };
-    watcher(api, config.timeout(WATCH_SECONDS)).boxed()
-}
-
-/// Returns a client that notes when a watch is accepted. The events cannot show that: a quiet watch
-/// has none.
-fn noting_renewals(client: Client, renewed: Sender<Instant>) -> Client {
-    let namespace = client.default_namespace().to_owned();
-    let send = move |request: hyper::Request<Body>| {
-        let client = client.clone();
-        let renewed = renewed.clone();
-        async move {
-            let is_watch = request
-                .uri()
-                .query()
-                .is_some_and(|query| query.contains("watch=true"));
-            let response = timeout(RESPONSE_TIMEOUT, client.send(request)).await??;
-            if is_watch && response.status().is_success() {
-                renewed.send_replace(Instant::now());
-            }
-            Ok::<_, tower::BoxError>(response)
-        }
-    };
-    Client::new(tower::service_fn(send), namespace)
-}
-
-/// Returns the API server's message, or else the innermost cause.
-fn describe(error: &Error) -> String {
-    if let Error::InitialListFailed(kube::Error::Api(status))
-    | Error::WatchStartFailed(kube::Error::Api(status)) = error
-    {
-        return status.message.clone();
-    }
-    anyhow::Chain::new(error)
-        .next_back()
-        .map(ToString::to_string)
-        .unwrap_or_default()
 }
 
 fn full_name(object: &impl Resource) -> String {
@@ -271,16 +213,11 @@ mod tests {
     /// Replays these events, and returns the changed names and the cached UIDs after each reported
     /// change.
     fn changes(events: Vec<Event<Namespace>>) -> Vec<String> {
-        let mut watched = WatchCache {
-            all: None,
-            listed: BTreeMap::new(),
-            events: stream::iter(events).map(Ok).boxed(),
-            read: Box::new(|object: &Namespace| object.uid().unwrap()),
-            resource: String::new(),
-            renewed: Sender::new(Instant::now()),
-            last_error: None,
-            paused_until: Instant::now() - RETRY,
-        };
+        let mut watched = WatchCache::with_events(
+            "namespaces",
+            |_| stream::iter(events).map(Ok).boxed(),
+            |object: &Namespace| object.uid().unwrap(),
+        );
         let mut changes = Vec::new();
         while let Some(changed) = watched.changed().now_or_never() {
             changes.push(

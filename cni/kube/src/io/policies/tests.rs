@@ -26,7 +26,7 @@ async fn api_server(request: hyper::Request<Body>) -> Result<hyper::Response<Bod
 
 fn caches() -> Caches {
     Caches::watch(
-        &Client::new(tower::service_fn(api_server), "default"),
+        &Watches::new(Client::new(tower::service_fn(api_server), "default")),
         "a".to_owned(),
     )
 }
