@@ -38,7 +38,7 @@ use weft_kube::scope::reservation_keeper;
 use weft_kube::services::{Assigner, Pool};
 use weft_program::{flags, log, value};
 
-use io::api_server::{ApiServer, watch_nodes};
+use io::api_server::{ApiServer, NodeCache};
 use io::cluster::{self, ClusterController};
 use io::error_log::ErrorLog;
 use io::files::{self, Files};
@@ -234,9 +234,9 @@ async fn run_controllers(args: Args) -> Result<()> {
     let other_network = OtherNetwork::new(args.cni_conf_dir, pods.subscribe());
 
     let watches = Watches::new(api.client());
+    let (caches, watched) = io::policies::Caches::watch(&watches, node.clone());
     let policies = io::policies::serve(
-        watches.clone(),
-        node.clone(),
+        caches,
         router.clone(),
         pod.clone(),
         is_ours.subscribe(),
@@ -267,7 +267,7 @@ async fn run_controllers(args: Args) -> Result<()> {
     };
 
     tokio::select! {
-        done = nodes.serve(&watches) => done,
+        done = nodes.serve(watched) => done,
         never = policies => match never {},
         never = range_checks => match never {},
         never = services => match never {},
@@ -350,9 +350,8 @@ struct NodeReconciler {
 }
 
 impl NodeReconciler {
-    async fn serve(mut self, watches: &Watches) -> Result<()> {
+    async fn serve(mut self, mut watched: NodeCache) -> Result<()> {
         let mut terminated = signal(SignalKind::terminate())?;
-        let mut watched = watch_nodes(watches);
         let mut next = Instant::now();
         loop {
             tokio::select! {

@@ -61,6 +61,8 @@ struct State {
 
 /// The fields of a Node object that are deserialized. The rest, such as the image list, is skipped.
 pub(crate) type NodeObject = Object<IgnoredAny, NodeStatus>;
+/// The nodes, as the node controller sees them.
+pub(crate) type NodeCache = WatchCache<NodeObject, Node>;
 
 #[derive(Clone, Debug, Default, Deserialize)]
 pub(crate) struct NodeStatus {
@@ -132,9 +134,12 @@ fn node(object: &NodeObject) -> Node {
     }
 }
 
-/// Returns a watch cache of all nodes.
-pub(crate) fn watch_nodes(watches: &Watches) -> WatchCache<NodeObject, Node> {
-    WatchCache::new(watches, &ApiResource::erase::<v1::Node>(&()), node)
+/// Watches all nodes, and caches them both as the node controller and as `read` sees them.
+pub(super) fn watch_nodes<T: PartialEq + 'static>(
+    watches: &Watches,
+    read: fn(&NodeObject) -> T,
+) -> (NodeCache, WatchCache<NodeObject, T>) {
+    WatchCache::pair(watches, &ApiResource::erase::<v1::Node>(&()), node, read)
 }
 
 /// Converts a node to a policy endpoint: its name, labels and addresses.

@@ -13,7 +13,9 @@ use kube::core::{Request, Status};
 use kube::runtime::watcher::Event;
 use kube::{Client, Resource, ResourceExt as _};
 use serde::de::DeserializeOwned;
+use tokio::sync::mpsc;
 use tokio::sync::watch::{Receiver, Sender};
+use tokio::time::error::Elapsed;
 use tokio::time::{Instant, sleep_until, timeout};
 use weft_kube::reflector::{History, Outcome, Reflector, SILENCE_LIMIT, Step, WATCH_SECONDS};
 
@@ -24,7 +26,7 @@ const PAGE_SIZE: u32 = 500;
 pub(crate) type Events<K> = BoxStream<'static, Result<Event<K>, Failure>>;
 
 /// Why a request has failed.
-#[derive(Debug, thiserror::Error)]
+#[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum Failure {
     #[error("{message}")]
     Refused {
@@ -33,9 +35,15 @@ pub(crate) enum Failure {
         retry_after: Option<Duration>,
     },
     #[error("the API server does not answer")]
-    Silent(#[from] tokio::time::error::Elapsed),
+    Silent,
     #[error("{0}")]
     Other(String),
+}
+
+impl From<Elapsed> for Failure {
+    fn from(_: Elapsed) -> Self {
+        Self::Silent
+    }
 }
 
 impl From<kube::Error> for Failure {
@@ -68,7 +76,7 @@ impl Failure {
                 retry_after,
                 ..
             } => Outcome::Throttled(*retry_after),
-            Self::Refused { .. } | Self::Silent(_) | Self::Other(_) => Outcome::Failed,
+            Self::Refused { .. } | Self::Silent | Self::Other(_) => Outcome::Failed,
         }
     }
 }
@@ -134,6 +142,20 @@ pub(crate) fn events<K: Resource + Clone + Debug + DeserializeOwned + Send + 'st
         Some((stream::iter(events), list_watch))
     });
     steps.flatten().boxed()
+}
+
+/// Copies events into two streams. If one is not read, the other waits after a page of events.
+pub(crate) fn tee<K: Clone + Send + 'static>(mut events: Events<K>) -> [Events<K>; 2] {
+    let (to_first, first) = mpsc::channel(PAGE_SIZE as usize);
+    let (to_second, second) = mpsc::channel(PAGE_SIZE as usize);
+    tokio::spawn(async move {
+        while let Some(event) = events.next().await {
+            // One stream goes on if the other is dropped.
+            let _ = to_first.send(event.clone()).await;
+            let _ = to_second.send(event).await;
+        }
+    });
+    [first, second].map(|mut copy| stream::poll_fn(move |context| copy.poll_recv(context)).boxed())
 }
 
 struct ListWatch<K> {

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use futures_util::future::try_join3;
-use k8s_openapi::api::core::v1::{self, Node};
+use k8s_openapi::api::core::v1;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::api::{ApiResource, ListParams, Object as ApiObject};
 use kube::{Api, Client, ResourceExt as _};
@@ -32,7 +32,7 @@ use weft_kube::policies::{CachedNode, Cluster, Updates};
 use weft_kube::scope::{Demand, Scope};
 use weft_policy::{Kind, Object, labels};
 
-use super::api_server::{self, NodeObject, with_timeout};
+use super::api_server::{self, NodeCache, NodeObject, with_timeout};
 use super::cluster_policies::{self, PolicyObject};
 use super::error_log::ErrorLog;
 use super::list_watch::{Failure, Selection, Watches};
@@ -59,7 +59,7 @@ type NamespaceObject = ApiObject<IgnoredAny, IgnoredAny>;
 type PodCache = WatchCache<PodObject, Option<Box<CachedPod>>>;
 
 /// The watch caches of all resource kinds that policies depend on.
-struct Caches {
+pub(crate) struct Caches {
     watches: Watches,
     /// The name of our node.
     node: String,
@@ -78,15 +78,13 @@ struct Caches {
 /// that expires unused static IPs. Never returns. Sends the addresses of this node's pods to
 /// `pods_here`.
 pub(crate) async fn serve(
-    watches: Watches,
-    node: String,
+    mut caches: Caches,
     router: Router,
     pod: Option<PodDirectory>,
     mut is_ours: watch::Receiver<bool>,
     keeps_reservations: watch::Receiver<bool>,
     pods_here: watch::Sender<LocalPods>,
 ) -> Infallible {
-    let mut caches = Caches::watch(&watches, node);
     let mut disagreements = Disagreements::default();
     let mut confirmations = Confirmations::default();
     let mut reads = JoinSet::<(String, Result<Snapshot>)>::new();
@@ -116,7 +114,7 @@ pub(crate) async fn serve(
                     && disagreements.handle_read(&namespace, read, watched, now)
                 {
                     tracing::warn!(namespace, "the watches have missed a change: listing again");
-                    watches.relist_all();
+                    caches.watches.relist_all();
                 }
                 // A push also starts the next read for pods that are still unconfirmed.
                 pusher.push_within(if confirmed { Duration::ZERO } else { RETRY });
@@ -143,7 +141,7 @@ pub(crate) async fn serve(
                     Vec::new()
                 };
                 for namespace in confirmations.handle_pods(&pods) {
-                    let client = watches.client.clone();
+                    let client = caches.watches.client.clone();
                     reads.spawn(async move {
                         let read = read_snapshot(client, &namespace).await;
                         (namespace, read)
@@ -313,9 +311,11 @@ fn local_pods(updates: &Updates, cluster: &Cluster<'_>) -> Vec<LocalPod> {
 }
 
 impl Caches {
-    /// Starts the five watches. `node` is the name of our node.
-    fn watch(watches: &Watches, node: String) -> Self {
-        Self {
+    /// Starts the five watches. `node` is the name of our node. The node controller's cache shares
+    /// one of them.
+    pub(crate) fn watch(watches: &Watches, node: String) -> (Self, NodeCache) {
+        let (of_controller, nodes) = api_server::watch_nodes(watches, read_node);
+        let caches = Self {
             watches: watches.clone(),
             node: node.clone(),
             demand: Demand::default(),
@@ -326,7 +326,7 @@ impl Caches {
                 &ApiResource::erase::<v1::Namespace>(&()),
                 read_namespace,
             ),
-            nodes: WatchCache::new(watches, &ApiResource::erase::<Node>(&()), read_node),
+            nodes,
             policies: WatchCache::new(
                 watches,
                 &ApiResource::erase::<NetworkPolicy>(&()),
@@ -337,7 +337,8 @@ impl Caches {
                 |renewed| cluster_policies::events(watches.clone(), renewed),
                 |object| policy(Kind::ClusterNetworkPolicy, object),
             ),
-        }
+        };
+        (caches, of_controller)
     }
 
     /// Lists the pods again if the features in use need another scope.

@@ -62,6 +62,23 @@ impl<K: Resource + Clone + Debug + DeserializeOwned + Send + 'static, T: Partial
         Self::with_events(resource, events, read)
     }
 
+    /// Like [`Self::new`], and feeds a second cache from the same watch. Both must be awaited.
+    pub(crate) fn pair<U: PartialEq>(
+        watches: &Watches,
+        kind: &K::DynamicType,
+        read: impl Fn(&K) -> T + 'static,
+        read_second: impl Fn(&K) -> U + 'static,
+    ) -> (Self, WatchCache<K, U>) {
+        let mut first = Self::new(watches, kind, read);
+        let [events, copy] = list_watch::tee(first.events);
+        first.events = events;
+        let second = WatchCache {
+            renewed: first.renewed.clone(),
+            ..WatchCache::with_events(&first.resource, |_| copy, read_second)
+        };
+        (first, second)
+    }
+
     /// Like [`Self::new`], with a custom watch. That must send each time at which the server has
     /// confirmed its events.
     pub(crate) fn with_events(

@@ -25,10 +25,8 @@ async fn api_server(request: hyper::Request<Body>) -> Result<hyper::Response<Bod
 }
 
 fn caches() -> Caches {
-    Caches::watch(
-        &Watches::new(Client::new(tower::service_fn(api_server), "default")),
-        "a".to_owned(),
-    )
+    let watches = Watches::new(Client::new(tower::service_fn(api_server), "default"));
+    Caches::watch(&watches, "a".to_owned()).0
 }
 
 /// Waits until a push is possible, and returns the pods that it would know.
