@@ -78,6 +78,11 @@ fn the_api_server_is_asked_only_for_what_nodes_policies_and_services_need() -> R
             "verbs": ["list", "watch"],
         },
         {"apiGroups": [""], "resources": ["services/status"], "verbs": ["patch"]},
+        {
+            "apiGroups": ["policy.networking.k8s.io"],
+            "resources": ["adminnetworkpolicies", "baselineadminnetworkpolicies"],
+            "verbs": ["list"],
+        },
     ]);
     ensure!(find(&documents, "ClusterRole")?["rules"] == rules);
     let rules = json!([

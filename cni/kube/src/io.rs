@@ -1,6 +1,7 @@
 //! Access to the operating system: the API server, the router's process and socket, and the state
 //! files.
 
+pub(crate) mod admin_policies;
 pub(crate) mod api_server;
 pub(crate) mod cluster;
 mod cluster_policies;

@@ -11,7 +11,7 @@
 //! use weft_kube::range::{Networks, ServiceCidr};
 //!
 //! let services = ServiceCidr::Ranges(vec!["10.43.0.0/16".parse()?]);
-//! let networks = Networks { services, proxy: None };
+//! let networks = Networks { services, proxy: None, proxy6: None };
 //! assert_eq!(networks.choose(&[], &[]), Some("10.48.0.0/12".parse()?));
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
@@ -29,3 +29,4 @@ pub mod reflector;
 pub mod scope;
 pub mod services;
 pub mod trial;
+pub mod unsupported;

@@ -33,7 +33,6 @@ use weft_api::{Request, Status};
 use weft_kube::cluster::{Affiliation, Rules, Step};
 use weft_kube::controller::{Action, Controller};
 use weft_kube::node::{Nodes, Settings};
-use weft_kube::other_network::LocalPods;
 use weft_kube::scope::reservation_keeper;
 use weft_kube::services::{Assigner, Pool};
 use weft_program::{flags, log, value};
@@ -44,7 +43,7 @@ use io::error_log::ErrorLog;
 use io::files::{self, Files};
 use io::launcher::Launcher;
 use io::list_watch::Watches;
-use io::other_network::OtherNetwork;
+use io::other_network::{OtherNetwork, PodsHere};
 use io::pod_directory::PodDirectory;
 use io::range::RangeController;
 use io::router::{Router, Source};
@@ -93,6 +92,9 @@ struct Args {
     /// The pod range (CIDR) [default: a free range, chosen when the cluster is new]
     #[arg(long, env = "WEFT_RANGE")]
     range: Option<String>,
+    /// The pods' IPv6 prefix, or 'none' [default: chosen when a dual-stack cluster is new]
+    #[arg(long, env = "WEFT_IPV6_PREFIX")]
+    ipv6_prefix: Option<String>,
     /// The ID of the Weft cluster that the peers outside belong to [default: a random ID, or the
     /// one of those peers]
     #[arg(long, env = "WEFT_CLUSTER_ID", value_parser = cluster::parse_id)]
@@ -205,6 +207,8 @@ async fn run_controllers(args: Args) -> Result<()> {
         client: api.client(),
         files: files.clone(),
         configured: args.range,
+        has_ipv6_setting: args.ipv6_prefix.is_some(),
+        has_peers: !settings.others.is_empty(),
         bridge: args.bridge,
     };
     let rules = Rules {
@@ -230,8 +234,8 @@ async fn run_controllers(args: Args) -> Result<()> {
         Some(pod) => Router::new(pod.router_socket()),
         None => Router::new(args.socket.clone()),
     };
-    let pods = watch::Sender::new(LocalPods::new());
-    let other_network = OtherNetwork::new(args.cni_conf_dir, pods.subscribe());
+    let pods = PodsHere::default();
+    let other_network = OtherNetwork::new(args.cni_conf_dir, &pods);
 
     let watches = Watches::new(api.client());
     let (caches, watched) = io::policies::Caches::watch(&watches, node.clone());
@@ -249,6 +253,7 @@ async fn run_controllers(args: Args) -> Result<()> {
         needs_class: args.service_class_only,
     };
     let services = io::services::serve(watches.clone(), node.clone(), assigner, router.clone());
+    let admin_policies = io::admin_policies::serve(api.client(), router.clone());
     let nodes = NodeReconciler {
         node,
         api,
@@ -271,6 +276,7 @@ async fn run_controllers(args: Args) -> Result<()> {
         never = policies => match never {},
         never = range_checks => match never {},
         never = services => match never {},
+        never = admin_policies => match never {},
     }
 }
 
@@ -280,6 +286,7 @@ async fn launch(args: Args) -> Result<()> {
     let launcher = Launcher {
         files: Files::new(args.state_dir),
         range: args.range,
+        has_ipv6_setting: args.ipv6_prefix.is_some(),
     };
     let mut terminated = signal(SignalKind::terminate())?;
     if let Some(pod) = args.pod_dir.map(PodDirectory) {

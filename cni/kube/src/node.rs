@@ -91,11 +91,13 @@ impl Settings {
     }
 
     /// The addresses that the router on this node dials: all nodes of its site and, if it is a
-    /// gateway, the gateways of other sites.
+    /// gateway, the gateways of other sites. Once it has joined, it skips the nodes that have never
+    /// had a router, which the DaemonSet may exclude.
     pub fn targets(&self, name: &str, here: &Node, nodes: &Nodes) -> Vec<String> {
         let in_cluster = nodes
             .iter()
             .filter(|(other, _)| *other != name)
+            .filter(|(_, node)| node.peer.is_some() || here.member().is_none())
             .filter_map(|(_, node)| self.target(here, node));
         // QUIC connects sites, which only gateways do.
         let external = self
@@ -233,6 +235,29 @@ mod tests {
         assert!(!labels(&[(GATEWAY_LABEL, "false")]).gateway);
         assert!(!labels(&[(GATEWAY_LABEL, "False")]).gateway);
         assert!(!labels(&[(GATEWAY_LABEL, "no")]).gateway);
+    }
+
+    #[test]
+    fn a_member_dials_no_node_that_has_never_had_a_router() {
+        let settings = Settings {
+            port: 6783,
+            site: "paris".to_owned(),
+            others: Vec::new(),
+        };
+        let member = |last| Node {
+            peer: Some(format!("p{last}")),
+            network: Network::Available,
+            ..node(last, "paris", false)
+        };
+        let nodes = [
+            ("a", member(1)),
+            ("b", member(2)),
+            ("c", node(3, "paris", false)),
+        ];
+        let nodes = Nodes::from(nodes.map(|(name, node)| (name.to_owned(), node)));
+        let targets = |name: &str| settings.targets(name, &nodes[name], &nodes);
+        assert_eq!(targets("a"), ["10.0.0.2:6783"]);
+        assert_eq!(targets("c"), ["10.0.0.1:6783", "10.0.0.2:6783"]);
     }
 
     #[test]

@@ -87,6 +87,8 @@ pub struct CachedPod {
     pub local_uid: Option<String>,
     /// Its reservation, if it wants a static IP.
     pub fixed: Option<FixedAddress>,
+    /// Whether it asks for a bandwidth limit.
+    pub is_shaped: bool,
 }
 
 impl CachedPod {

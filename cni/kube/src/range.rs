@@ -5,6 +5,7 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
+use std::str::FromStr;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use serde_json::Value;
@@ -15,6 +16,8 @@ use weft_api::{Code, Problem};
 const PREFIX: u8 = 12;
 /// The prefix lengths that the router accepts for its range.
 const ROUTER_PREFIXES: RangeInclusive<u8> = 8..=29;
+/// The length of an IPv6 prefix for pods, which an IPv4 address completes.
+const IPV6_PREFIX: u8 = 96;
 /// `fc00::/7` (RFC 4193).
 const UNIQUE_LOCAL: Ipv6Net = Ipv6Net::new_assert(Ipv6Addr::new(0xfc00, 0, 0, 0, 0, 0, 0, 0), 7);
 
@@ -35,6 +38,8 @@ pub struct Networks {
     pub services: ServiceCidr,
     /// kube-proxy's `clusterCIDR`, if set.
     pub proxy: Option<Ipv4Net>,
+    /// Its IPv6 `clusterCIDR`, if set.
+    pub proxy6: Option<Ipv6Net>,
 }
 
 impl Networks {
@@ -57,6 +62,31 @@ impl Networks {
         }
         let avoided = [&ipv4(&self.possible()), taken, routes].concat();
         candidates().find(|range| is_free(*range, &avoided))
+    }
+
+    /// Chooses the pods' IPv6 prefix: the start of kube-proxy's `clusterCIDR`, else fd00:32::/96 or
+    /// the next that no service has. `None` unless the cluster is dual-stack.
+    pub fn choose_ipv6(&self) -> Option<Ipv6Net> {
+        let services = match &self.services {
+            ServiceCidr::Ranges(ranges) => ranges.as_slice(),
+            ServiceCidr::First(_) => &[],
+        };
+        if self.proxy6.is_none() && ipv4(services).len() == services.len() {
+            return None;
+        }
+        let of_proxy = self
+            .proxy6
+            .filter(|range| range.prefix_len() <= IPV6_PREFIX)
+            .map(|range| range.network());
+        let defaults = (0x32..=0xff).map(|second| Ipv6Addr::new(0xfd00, second, 0, 0, 0, 0, 0, 0));
+        let starts = of_proxy.into_iter().chain(defaults);
+        let mut prefixes = starts.map(|start| Ipv6Net::new_assert(start, IPV6_PREFIX));
+        prefixes.find(|prefix| {
+            let prefix = IpNet::V6(*prefix);
+            !services
+                .iter()
+                .any(|range| range.contains(&prefix) || prefix.contains(range))
+        })
     }
 
     /// Whether a former network plugin has left this address on the node: it is in `clusterCIDR`,
@@ -178,9 +208,9 @@ fn overlap(one: Ipv4Net, other: Ipv4Net) -> bool {
     one.contains(&other.network()) || other.contains(&one.network())
 }
 
-/// Extracts the IPv4 `clusterCIDR` from kube-proxy's `/configz` response, trying all three names
-/// that the field has had.
-pub fn proxy_range(answer: &Value) -> Option<Ipv4Net> {
+/// Extracts the `clusterCIDR` of one family from kube-proxy's `/configz` response, trying all
+/// three names that the field has had.
+pub fn proxy_range<Net: FromStr>(answer: &Value) -> Option<Net> {
     let config = &answer["kubeproxy.config.k8s.io"];
     let list = config["DetectLocal"]["ClusterCIDRs"]
         .as_array()
@@ -191,8 +221,8 @@ pub fn proxy_range(answer: &Value) -> Option<Ipv4Net> {
         .filter_map(Value::as_str);
     texts
         .flat_map(|text| text.split(','))
-        .find_map(|range| range.parse().ok())
-        .map(|range: Ipv4Net| range.trunc())
+        .filter_map(|range| range.parse::<IpNet>().ok())
+        .find_map(|range| range.trunc().to_string().parse().ok())
 }
 
 /// Parses the destinations in `/proc/net/route`. Skips routes via our own bridge, default routes,
@@ -249,6 +279,7 @@ mod tests {
         Networks {
             services,
             proxy: proxy.parse().ok(),
+            proxy6: proxy.parse().ok(),
         }
     }
 
@@ -303,6 +334,23 @@ mod tests {
         for covering in ["10.0.0.0/8", "10.244.0.0/16"].map(net) {
             assert_eq!(cluster.choose(&[], &[covering]), cluster.proxy);
             assert_ne!(cluster.choose(&[covering], &[covering]), cluster.proxy);
+        }
+    }
+
+    #[test]
+    fn only_a_dual_stack_cluster_gets_an_ipv6_prefix_and_not_that_of_its_services() {
+        for (services, proxy, chosen) in [
+            ("10.96.0.0/12", "", ""),
+            ("fd00:96::/112", "", "fd00:32::/96"),
+            ("fd00:32::/112", "", "fd00:33::/96"),
+            ("fd00:96::/112", "2001:db8:42::/56", "2001:db8:42::/96"),
+            ("10.96.0.0/12", "fd00:1::/112", "fd00:32::/96"),
+        ] {
+            let cluster = Networks {
+                services: ServiceCidr::Ranges(vec![services.parse().unwrap()]),
+                ..networks("10.96.0.1", proxy)
+            };
+            assert_eq!(cluster.choose_ipv6(), chosen.parse().ok(), "{services}");
         }
     }
 

@@ -273,6 +273,9 @@ codes! {
     /// A pod is on another network, where Weft neither encrypts its traffic nor enforces its
     /// policies.
     PodOnOtherNetwork = "pod-on-other-network" [],
+    /// Kubernetes asks for something that this node does not provide: a bandwidth limit, an
+    /// `AdminNetworkPolicy`, or IPv6 for pods.
+    KubernetesUnsupported = "kubernetes-unsupported" [],
     /// The pod range overlaps the service CIDR of Kubernetes, so pods cannot reach those services.
     ServiceCidrOverlap = "service-cidr-overlap" [],
     /// The API server rejects the address of a `LoadBalancer` service, which stays pending.

@@ -186,16 +186,16 @@ pub(crate) async fn addresses(client: &Client) -> Result<Vec<SocketAddr>> {
     Ok(addresses)
 }
 
-/// Creates an immutable ConfigMap with one key, in the namespace of this pod. Fails if it exists
-/// with another value, so the first writer wins.
-pub(crate) async fn record_once(client: Client, name: &str, key: &str, value: &str) -> Result<()> {
+/// Creates an immutable ConfigMap in the namespace of this pod. Fails if it exists with other
+/// `data`, so the first writer wins.
+pub(crate) async fn record_once(client: Client, name: &str, data: Value) -> Result<()> {
     // RBAC can restrict `apply` to one resource name, which is not possible for `create`.
     let record = Patch::Apply(json!({
         "apiVersion": "v1",
         "kind": "ConfigMap",
         "metadata": {"name": name},
         "immutable": true,
-        "data": {key: value},
+        "data": data,
     }));
     let config_maps = Api::<ConfigMap>::default_namespaced(client);
     with_timeout(config_maps.patch(name, &PatchParams::apply("weft-kube"), &record)).await?;

@@ -183,7 +183,7 @@ impl ClusterController {
             NewId::Random => format!("{:032x}", rand::random::<u128>()),
             NewId::Given(id) => id,
         };
-        record_once(self.api.client(), CONFIG_MAP, "id", &id).await?;
+        record_once(self.api.client(), CONFIG_MAP, serde_json::json!({"id": id})).await?;
         tracing::info!("recorded the cluster ID {id}");
         self.read().await
     }

@@ -21,7 +21,7 @@ use weft_kube::reflector::SILENCE_LIMIT;
 use super::list_watch::{self, Events, Failure, Selection, Watches};
 use super::watch_cache::is_missing;
 
-const GROUP: &str = "policy.networking.k8s.io";
+pub(super) const GROUP: &str = "policy.networking.k8s.io";
 /// The versions that Weft knows, the preferred one first. They have the same fields.
 const VERSIONS: [&str; 2] = ["v1beta1", "v1alpha2"];
 /// How often a missing CRD is looked for.
@@ -92,15 +92,20 @@ async fn find(client: Client, params: ListParams) -> kube::Result<Option<Served>
         return Ok(Some(served));
     }
 
+    first_served(&client, served_versions(&client).await?, &params).await
+}
+
+/// Returns the versions of [`GROUP`] that the API server announces.
+pub(super) async fn served_versions(client: &Client) -> kube::Result<Vec<String>> {
     let discovery = kube::core::Request::new("/apis")
         .get(GROUP, &GetParams::default())
         .map_err(kube::Error::BuildRequest)?;
     let group = match client.request::<APIGroup>(discovery).await {
-        Err(error) if is_missing(&error) => return Ok(None),
+        Err(error) if is_missing(&error) => return Ok(Vec::new()),
         group => group?,
     };
     let discovered = group.versions.into_iter().map(|served| served.version);
-    first_served(&client, discovered.collect(), &params).await
+    Ok(discovered.collect())
 }
 
 async fn first_served(

@@ -1,5 +1,5 @@
-//! The state files that survive a restart: the router's config, range and cluster ID, and this
-//! cluster's peers (one per line).
+//! The state files that survive a restart: the router's config, range, IPv6 prefix and cluster ID,
+//! and this cluster's peers (one per line).
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,6 +11,7 @@ use anyhow::{Context as _, Result};
 
 const SETTINGS: &str = "weft.toml";
 const RANGE: &str = "range";
+const IPV6_PREFIX: &str = "ipv6-prefix";
 const CLUSTER_ID: &str = "cluster-id";
 const MEMBERS: &str = "members";
 /// Polling interval while waiting for the first config file.
@@ -67,6 +68,16 @@ impl Files {
 
     pub(crate) fn save_range(&self, range: &str) -> Result<()> {
         self.write(RANGE, range)
+    }
+
+    /// The recorded IPv6 prefix, which the router uses if `WEFT_IPV6_PREFIX` is unset; empty if the
+    /// cluster has none.
+    pub(crate) fn ipv6_prefix(&self) -> Result<String> {
+        read(&self.0.join(IPV6_PREFIX))
+    }
+
+    pub(crate) fn save_ipv6_prefix(&self, prefix: &str) -> Result<()> {
+        self.write(IPV6_PREFIX, prefix)
     }
 
     /// The recorded cluster ID; empty if none was saved.

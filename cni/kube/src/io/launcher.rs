@@ -11,6 +11,8 @@ pub(crate) struct Launcher {
     pub(crate) files: Files,
     /// The value of `WEFT_RANGE`.
     pub(crate) range: Option<String>,
+    /// Whether `WEFT_IPV6_PREFIX` is set.
+    pub(crate) has_ipv6_setting: bool,
 }
 
 impl Launcher {
@@ -33,6 +35,10 @@ impl Launcher {
         let id = self.files.cluster_id()?;
         if !id.is_empty() && range != "none" {
             command.env("WEFT_CLUSTER_ID", id);
+        }
+        let prefix = self.files.ipv6_prefix()?;
+        if !prefix.is_empty() && !self.has_ipv6_setting && range != "none" {
+            command.env("WEFT_IPV6_PREFIX", prefix);
         }
         if !range.is_empty() {
             command.env("WEFT_RANGE", range);

@@ -7,22 +7,33 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use weft_api::{Problem, Status};
 use weft_kube::other_network::{ForeignPods, LocalPods, check_configuration};
+use weft_kube::unsupported;
 
 /// The extensions of the files that containerd and CRI-O read.
 const EXTENSIONS: [&str; 3] = ["conf", "conflist", "json"];
+
+/// What the policy task, which watches the pods, passes on about those of this node.
+#[derive(Default)]
+pub(crate) struct PodsHere {
+    pub(crate) addresses: watch::Sender<LocalPods>,
+    /// The names of those that ask for a bandwidth limit.
+    pub(crate) shaped: watch::Sender<Vec<String>>,
+}
 
 /// Watches for signs of another pod network on this node.
 pub(crate) struct OtherNetwork {
     conf_dir: PathBuf,
     pods: watch::Receiver<LocalPods>,
+    shaped: watch::Receiver<Vec<String>>,
     foreign: ForeignPods,
 }
 
 impl OtherNetwork {
-    pub(crate) fn new(conf_dir: PathBuf, pods: watch::Receiver<LocalPods>) -> Self {
+    pub(crate) fn new(conf_dir: PathBuf, pods: &PodsHere) -> Self {
         Self {
             conf_dir,
-            pods,
+            pods: pods.addresses.subscribe(),
+            shaped: pods.shaped.subscribe(),
             foreign: ForeignPods::default(),
         }
     }
@@ -39,13 +50,16 @@ impl OtherNetwork {
 
     pub(crate) fn problems(&mut self, status: &Status) -> impl Iterator<Item = Problem> + use<> {
         let first = first_configuration(&self.conf_dir);
+        let unshaped = first
+            .as_ref()
+            .and_then(|(_, text)| unsupported::bandwidth(&self.shaped.borrow(), text));
         let shadowed = first.and_then(|(file, text)| check_configuration(&file, &text));
         let pods = self.foreign.check(
             &self.pods.borrow(),
             &status.attachments,
             Instant::now().into_std(),
         );
-        shadowed.into_iter().chain(pods)
+        shadowed.into_iter().chain(pods).chain(unshaped)
     }
 }
 
@@ -77,8 +91,10 @@ mod tests {
     #[test]
     fn only_a_new_address_or_the_end_of_a_foreign_pod_wakes_the_reconciler() {
         let address = IpAddr::from([10, 244, 0, 2]);
-        let pods = watch::Sender::new(LocalPods::from([("a/old".into(), [address].into())]));
-        let mut network = OtherNetwork::new(PathBuf::new(), pods.subscribe());
+        let here = PodsHere::default();
+        let pods = &here.addresses;
+        pods.send_replace(LocalPods::from([("a/old".into(), [address].into())]));
+        let mut network = OtherNetwork::new(PathBuf::new(), &here);
         let now = Instant::now().into_std();
         network.foreign.check(&pods.borrow(), &[], now);
 

@@ -11,6 +11,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference}
 use kube::{Resource, ResourceExt as _};
 use serde::{Deserialize, Deserializer};
 use weft_kube::pods::{self, CachedPod, PodSpec, PodStatus};
+use weft_kube::unsupported::BANDWIDTH_ANNOTATIONS;
 
 #[derive(Clone, Debug, Deserialize)]
 pub(crate) struct PodObject {
@@ -42,6 +43,9 @@ impl PodObject {
         );
         if *pod.node == *node {
             pod.local_uid = self.uid();
+            pod.is_shaped = BANDWIDTH_ANNOTATIONS
+                .iter()
+                .any(|name| self.annotations().contains_key(*name));
         }
         Some(Box::new(pod))
     }

@@ -36,6 +36,7 @@ use super::api_server::{self, NodeCache, NodeObject, with_timeout};
 use super::cluster_policies::{self, PolicyObject};
 use super::error_log::ErrorLog;
 use super::list_watch::{Failure, Selection, Watches};
+use super::other_network::PodsHere;
 use super::pod_directory::PodDirectory;
 use super::pod_object::PodObject;
 use super::router::{Router, Source};
@@ -75,15 +76,14 @@ pub(crate) struct Caches {
 
 /// Keeps the local router's policies up to date. No pod may start unless the router `is_ours`, that
 /// is, in the same Weft cluster as the other nodes. `keeps_reservations` is true on the one node
-/// that expires unused static IPs. Never returns. Sends the addresses of this node's pods to
-/// `pods_here`.
+/// that expires unused static IPs. Describes this node's pods in `pods_here`. Never returns.
 pub(crate) async fn serve(
     mut caches: Caches,
     router: Router,
     pod: Option<PodDirectory>,
     mut is_ours: watch::Receiver<bool>,
     keeps_reservations: watch::Receiver<bool>,
-    pods_here: watch::Sender<LocalPods>,
+    pods_here: PodsHere,
 ) -> Infallible {
     let mut disagreements = Disagreements::default();
     let mut confirmations = Confirmations::default();
@@ -132,7 +132,8 @@ pub(crate) async fn serve(
                     pusher.error_log.log(format!("{error:#}"));
                 }
                 if !pusher.updates.are_only_remote() {
-                    pods_here.send_replace(status_addresses(&pusher.updates, &cluster));
+                    pods_here.addresses.send_replace(status_addresses(&pusher.updates, &cluster));
+                    pods_here.shaped.send_replace(shaped_pods(&pusher.updates, &cluster));
                 }
 
                 let pods = if *is_ours.borrow() {
@@ -296,6 +297,12 @@ fn status_addresses(updates: &Updates, cluster: &Cluster<'_>) -> LocalPods {
         .local_pods(cluster)
         .map(|(name, pod)| (name.to_owned(), pod.addresses.clone()))
         .collect()
+}
+
+/// Returns the names of the pods on our node that ask for a bandwidth limit.
+fn shaped_pods(updates: &Updates, cluster: &Cluster<'_>) -> Vec<String> {
+    let shaped = updates.local_pods(cluster).filter(|(_, pod)| pod.is_shaped);
+    shaped.map(|(name, _)| name.to_owned()).collect()
 }
 
 fn local_pods(updates: &Updates, cluster: &Cluster<'_>) -> Vec<LocalPod> {

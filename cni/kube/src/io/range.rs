@@ -1,7 +1,9 @@
 //! Chooses the pod range before the router's first start, and reports later conflicts with it.
 //!
 //! All nodes must use the same range, but each knows only its own routes. So the first node to
-//! choose records the range in an immutable ConfigMap, and the others read it from there.
+//! choose records the range in an immutable ConfigMap, and the others read it from there. A new
+//! dual-stack cluster gets its IPv6 prefix in the same way. A running one never does, because its
+//! pods would differ from new ones, and its nodes from each other.
 
 use std::convert::Infallible;
 use std::net::IpAddr;
@@ -14,12 +16,13 @@ use kube::api::{ApiResource, GetParams, GroupVersionKind, ListParams, Object};
 use kube::{Api, Client, Config};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use weft_api::Request;
 use weft_kube::node::Nodes;
 use weft_kube::range::{self, Networks, ServiceCidr};
+use weft_kube::unsupported;
 
 use super::api_server::{self, with_timeout};
 use super::error_log::ErrorLog;
@@ -43,6 +46,13 @@ struct ServiceRanges {
     cidrs: Vec<String>,
 }
 
+/// The contents of the ConfigMap.
+struct Record {
+    range: String,
+    /// Empty unless the cluster was dual-stack when it was new.
+    ipv6_prefix: String,
+}
+
 /// Chooses and monitors the range of this node's router.
 #[derive(Clone)]
 pub(crate) struct RangeController {
@@ -50,6 +60,10 @@ pub(crate) struct RangeController {
     pub(crate) files: Files,
     /// The value of `WEFT_RANGE`.
     pub(crate) configured: Option<String>,
+    /// Whether `WEFT_IPV6_PREFIX` is set.
+    pub(crate) has_ipv6_setting: bool,
+    /// Whether `WEFT_PEERS` is set. Such peers may have chosen the cluster's prefix already.
+    pub(crate) has_peers: bool,
     /// The name of the router's bridge.
     pub(crate) bridge: String,
 }
@@ -61,6 +75,7 @@ impl RangeController {
         let is_new_cluster = nodes
             .iter()
             .all(|(other, node)| other == name || node.member().is_none());
+        let mut record = self.recorded().await?;
         if let Some(configured) = &self.configured {
             // A node that joins a running cluster must use the cluster's range, even if that range
             // has a conflict.
@@ -73,21 +88,39 @@ impl RangeController {
                     collision.message
                 );
             }
-            return Ok(());
+            if record.is_none() && configured.parse::<Ipv4Net>().is_ok() {
+                let prefix = self.choose_ipv6(nodes).await?;
+                if !prefix.is_empty() {
+                    record = Some(self.record(configured.clone(), prefix).await?);
+                }
+            }
+            let prefix = record.map(|record| record.ipv6_prefix);
+            return self.files.save_ipv6_prefix(&prefix.unwrap_or_default());
         }
-        let range = match self.recorded().await? {
-            Some(range) => range,
+        let record = match record {
+            Some(record) => record,
             None if is_new_cluster => {
-                let chosen = self.choose(nodes).await?;
-                self.record(&chosen.to_string()).await?
+                let range = self.choose(nodes).await?.to_string();
+                self.record(range, self.choose_ipv6(nodes).await?).await?
             }
             None => bail!(
                 "waiting for another node to record the pod range in the ConfigMap {CONFIG_MAP}; \
                  if all other nodes are gone, set WEFT_RANGE"
             ),
         };
-        tracing::info!("using the pod range {range}");
-        self.files.save_range(&range)
+        tracing::info!("using the pod range {}", record.range);
+        self.files.save_ipv6_prefix(&record.ipv6_prefix)?;
+        self.files.save_range(&record.range)
+    }
+
+    /// Returns the IPv6 prefix to record; empty unless the cluster is new and dual-stack.
+    async fn choose_ipv6(&self, nodes: &Nodes) -> Result<String> {
+        let has_members = nodes.values().any(|node| node.member().is_some());
+        if has_members || self.has_peers || self.has_ipv6_setting {
+            return Ok(String::new());
+        }
+        let prefix = self.networks().await?.choose_ipv6();
+        Ok(prefix.map(|prefix| prefix.to_string()).unwrap_or_default())
     }
 
     /// Checks the range in use periodically, while the router is in our cluster. Never returns.
@@ -127,12 +160,19 @@ impl RangeController {
             .collision(range)
             .or(networks.outside_cluster_cidr(range));
         let mut problems = Vec::from_iter(conflict);
-        if self.configured.is_none() {
+        let prefix = self.files.ipv6_prefix()?;
+        if prefix.is_empty() && !self.has_ipv6_setting {
+            let wanted = networks.choose_ipv6();
+            problems.extend(wanted.map(|prefix| unsupported::missing_ipv6(&prefix.to_string())));
+        }
+        if self.configured.is_none() || !prefix.is_empty() {
             let recorded = match self.recorded().await? {
                 Some(recorded) => recorded,
-                None => self.record(&text).await?,
+                None => self.record(text.clone(), prefix).await?,
             };
-            problems.extend(range::differs_from_record(&text, &recorded));
+            if self.configured.is_none() {
+                problems.extend(range::differs_from_record(&text, &recorded.range));
+            }
         }
         router.report(Source::Range, problems).await;
 
@@ -170,23 +210,33 @@ impl RangeController {
         )
     }
 
-    async fn recorded(&self) -> Result<Option<String>> {
+    async fn recorded(&self) -> Result<Option<Record>> {
         let config_maps = Api::<ConfigMap>::default_namespaced(self.client.clone());
         let record = with_timeout(config_maps.get_opt(CONFIG_MAP)).await?;
-        Ok(record.and_then(|record| record.data?.remove("range")))
+        let mut data = record.and_then(|record| record.data).unwrap_or_default();
+        Ok(data.remove("range").map(|range| Record {
+            range,
+            ipv6_prefix: data.remove("ipv6-prefix").unwrap_or_default(),
+        }))
     }
 
-    /// Writes a range to the ConfigMap and returns it. Fails if a different range was recorded
-    /// first.
-    async fn record(&self, range: &str) -> Result<String> {
-        api_server::record_once(self.client.clone(), CONFIG_MAP, "range", range).await?;
-        Ok(range.to_owned())
+    /// Writes the ConfigMap and returns it. Fails if something else was recorded first.
+    async fn record(&self, range: String, ipv6_prefix: String) -> Result<Record> {
+        let mut data = json!({"range": range});
+        if !ipv6_prefix.is_empty() {
+            data["ipv6-prefix"] = json!(ipv6_prefix);
+        }
+        api_server::record_once(self.client.clone(), CONFIG_MAP, data).await?;
+        Ok(Record { range, ipv6_prefix })
     }
 
     async fn networks(&self) -> Result<Networks> {
+        let services = with_timeout(self.services()).await?;
+        let proxy = proxy_config().await?;
         Ok(Networks {
-            services: with_timeout(self.services()).await?,
-            proxy: proxy_range().await?,
+            services,
+            proxy: range::proxy_range(&proxy),
+            proxy6: range::proxy_range(&proxy),
         })
     }
 
@@ -214,9 +264,8 @@ impl RangeController {
     }
 }
 
-/// Queries the local kube-proxy for its `clusterCIDR`. `None` if that is unset, or if there is no
-/// kube-proxy.
-async fn proxy_range() -> Result<Option<Ipv4Net>> {
+/// Queries the local kube-proxy for its configuration; null if there is no kube-proxy.
+async fn proxy_config() -> Result<Value> {
     let mut config = Config::new(PROXY.parse()?);
     // This avoids loading the system's CA certificates, which the image lacks.
     config.root_cert = Some(Vec::new());
@@ -224,5 +273,5 @@ async fn proxy_range() -> Result<Option<Ipv4Net>> {
     let request = kube::core::Request::new("").get("configz", &GetParams::default())?;
     let answer = timeout(PROXY_TIMEOUT, client.request::<Value>(request)).await;
     let answer = answer.with_context(|| format!("request to kube-proxy at {PROXY} timed out"))?;
-    Ok(answer.ok().as_ref().and_then(range::proxy_range))
+    Ok(answer.unwrap_or_default())
 }

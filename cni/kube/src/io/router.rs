@@ -11,6 +11,7 @@ use weft_api::{ApiError, Client, ErrorCode, Problem, Request, Response, Status};
 /// A task that reports problems.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Source {
+    AdminPolicies,
     Nodes,
     Policies,
     Range,
