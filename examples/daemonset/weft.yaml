@@ -56,6 +56,8 @@ metadata:
   namespace: kube-system
 rules:
   - {apiGroups: [""], resources: [configmaps], resourceNames: [weft-cluster, weft-range], verbs: [get, create, patch]}
+  # For the label weft.dev/node-full on its node's Weft pods. An admission policy allows no more.
+  - {apiGroups: [""], resources: [pods/status], verbs: [patch]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -110,6 +112,13 @@ spec:
       hostIPC: false
       dnsPolicy: ClusterFirstWithHostNet
       priorityClassName: system-node-critical
+      # The scheduler would preempt other pods for the second pod of a rollout. So on a full node
+      # the old pod has this label, and ends before the new one starts.
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector: {matchLabels: {weft.dev/node-full: "true"}}
       # A node is NotReady until it has a network, so the router must tolerate all such taints.
       tolerations:
         - {operator: Exists, effect: NoSchedule}
@@ -304,6 +313,46 @@ metadata:
   name: weft
 spec:
   policyName: weft
+  validationActions: [Deny]
+---
+# Likewise, pods/status covers the labels and the addresses of all pods in the namespace.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: weft-pods
+spec:
+  failurePolicy: Fail
+  matchConstraints:
+    resourceRules:
+      - {apiGroups: [""], apiVersions: [v1], operations: [UPDATE], resources: [pods/status]}
+  matchConditions:
+    - name: weft-kube
+      expression: request.userInfo.username.matches('^system:serviceaccount:[^:]+:weft$')
+  variables:
+    - name: pairs
+      expression: "[[dyn(object), dyn(oldObject)], [dyn(oldObject), dyn(object)]]"
+  validations:
+    # A DaemonSet names the node in each pod's affinity, before the pod is scheduled.
+    - message: weft-kube may change only the Weft pods of its node
+      expression: |-
+        object.spec.?serviceAccountName.orValue('') == 'weft' &&
+        object.spec.?affinity.?nodeAffinity.?requiredDuringSchedulingIgnoredDuringExecution
+          .?nodeSelectorTerms[?0].?matchFields[?0].?values.orValue(['']) ==
+        request.userInfo.?extra[?'authentication.kubernetes.io/node-name'].orValue([])
+    - message: in a pod, weft-kube may change only the label weft.dev/node-full
+      expression: |-
+        object.status == oldObject.status && variables.pairs.all(pair,
+          pair[0].metadata.all(key,
+            key in ['labels', 'managedFields'] || pair[0].metadata[?key] == pair[1].metadata[?key]) &&
+          pair[0].metadata.?labels.orValue({}).all(key,
+            key == 'weft.dev/node-full' || pair[0].metadata.labels[?key] == pair[1].metadata.?labels[?key]))
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: weft-pods
+spec:
+  policyName: weft-pods
   validationActions: [Deny]
 ---
 # This needs Kubernetes 1.31. kube-proxy redirects all pod traffic for a service's address to that

@@ -48,11 +48,12 @@ account() {
 END
 }
 
-# These take: ACCOUNT NODE PATCH. (kubectl would read the node first, which weft-kube may not.)
+# These take: ACCOUNT NAME PATCH. (kubectl would read the object first, which weft-kube may not.)
+collection=nodes
 change() {
   curl -sS --fail-with-body --max-time 60 --noproxy '*' --cacert apiserver.crt -H "@$1.header" \
     -X PATCH --data "$3" -H 'Content-Type: application/strategic-merge-patch+json' \
-    "https://127.0.0.1:6443/api/v1/nodes/$2/status?${4:-}" 2>&1
+    "https://127.0.0.1:6443/api/v1/$collection/$2/status?${4:-}" 2>&1
 }
 
 is_denied() { [[ $(change "$@" dryRun=All) == *"weft-kube may change only"* ]]; }
@@ -112,6 +113,40 @@ other_nodes_and_fields_are_denied() {
   denied pod own '{"status": {"conditions": null}}'
 }
 other_nodes_and_fields_are_denied
+
+daemon_pod() { # NAME ACCOUNT NODE
+  kubectl -n kube-system create -f - <<END
+apiVersion: v1
+kind: Pod
+metadata: {name: $1}
+spec:
+  serviceAccountName: $2
+  containers: [{name: weft, image: weft}]
+  affinity:
+    nodeAffinity:
+      requiredDuringSchedulingIgnoredDuringExecution:
+        nodeSelectorTerms: [{matchFields: [{key: metadata.name, operator: In, values: [$3]}]}]
+END
+}
+
+only_one_label_of_the_weft_pods_of_its_node_is_allowed() {
+  local collection=namespaces/kube-system/pods
+  local full='{"metadata": {"labels": {"weft.dev/node-full": "true"}}}'
+  kubectl -n kube-system create serviceaccount proxy
+  daemon_pod here weft own
+  daemon_pod there weft other
+  daemon_pod proxy proxy own
+  eventually is_denied pod there "$full"
+  allowed pod here "$full"
+  allowed pod here '{"metadata": {"labels": {"weft.dev/node-full": null}}}'
+  denied pod proxy "$full"
+  denied unbound here "$full"
+  denied unbound weft "$full"
+  denied pod here '{"metadata": {"labels": {"k8s-app": "kube-dns"}}}'
+  denied pod here '{"metadata": {"annotations": {"note": "b"}}}'
+  denied pod here '{"status": {"podIP": "192.0.2.9"}}'
+}
+only_one_label_of_the_weft_pods_of_its_node_is_allowed
 
 # The uninstaller works under the policy, and the policy is removed with the manifest.
 kubectl replace -f "$manifests/uninstall.yaml"

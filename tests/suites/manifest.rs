@@ -92,6 +92,7 @@ fn the_api_server_is_asked_only_for_what_nodes_policies_and_services_need() -> R
             "resourceNames": ["weft-cluster", "weft-range"],
             "verbs": ["get", "create", "patch"],
         },
+        {"apiGroups": [""], "resources": ["pods/status"], "verbs": ["patch"]},
     ]);
     ensure!(find(&documents, "Role")?["rules"] == rules);
     let (pod, containers) = pod("weft.yaml")?;
@@ -186,7 +187,7 @@ fn the_uninstaller_takes_the_place_of_the_routers() -> Result<()> {
 }
 
 #[test]
-fn no_router_starts_without_the_secret_unless_the_setting_is_taken_out() -> Result<()> {
+fn no_router_starts_without_the_secret_unless_the_setting_says_none() -> Result<()> {
     let (pod, containers) = pod("weft.yaml")?;
     let volume = list(&pod["volumes"])
         .iter()

@@ -79,6 +79,9 @@ pub struct Controller {
     down_since: Option<Instant>,
     /// Whether work is outstanding, so that the next pass comes after [`BUSY_INTERVAL`].
     busy: bool,
+    /// Whether this pod is about to end before its successor starts. The node then takes no pods,
+    /// which could use up the successor's room.
+    pub gives_way: bool,
 }
 
 impl Controller {
@@ -95,6 +98,7 @@ impl Controller {
             lost_since: None,
             down_since: None,
             busy: true,
+            gives_way: false,
         }
     }
 
@@ -163,7 +167,7 @@ impl Controller {
             let Some(here) = nodes.get(&self.name) else {
                 return Vec::new();
             };
-            return Vec::from_iter(patch(here, status, affiliation));
+            return Vec::from_iter(patch(here, status, affiliation, self.gives_way));
         }
 
         let mut actions = Vec::new();
@@ -202,7 +206,7 @@ impl Controller {
             self.sent_targets = Some((incarnation, targets));
         }
 
-        if let Some(patch) = patch(here, status, affiliation) {
+        if let Some(patch) = patch(here, status, affiliation, self.gives_way) {
             self.busy = true;
             actions.push(patch);
         } else if affiliation == Affiliation::Ours {
@@ -297,11 +301,17 @@ impl Controller {
 /// A node that has joined (`Node::member`) keeps its condition while its router is not ready, and
 /// also if it has lost its state while pods run. Otherwise another node could found a ring that
 /// hands out the addresses of those pods.
-fn patch(here: &Node, status: &Status, affiliation: Affiliation) -> Option<Action> {
+fn patch(
+    here: &Node,
+    status: &Status,
+    affiliation: Affiliation,
+    gives_way: bool,
+) -> Option<Action> {
     let is_same_peer = here.peer.as_ref() == Some(&status.peer.name);
     let stays_member = is_same_peer || !status.attachments.is_empty();
     let network = match (affiliation, here.network) {
         (Affiliation::Other, _) => Network::OtherCluster,
+        (Affiliation::Ours, _) if status.ready && gives_way => Network::Down,
         (Affiliation::Ours, _) if status.ready => Network::Available,
         (_, Network::Available | Network::Down) if stays_member => here.network,
         (_, Network::Unknown) => Network::Unknown,

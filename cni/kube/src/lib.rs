@@ -26,6 +26,8 @@ pub mod pods;
 pub mod policies;
 pub mod range;
 pub mod reflector;
+pub mod resources;
+pub mod room;
 pub mod scope;
 pub mod services;
 pub mod trial;

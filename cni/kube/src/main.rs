@@ -8,6 +8,7 @@
 //!  ConfigMap weft-cluster, Node ────► router: the cluster to join, and whether to found its ring
 //!  NetworkPolicy, Pod, Namespace ───► router: network policies, fixed and egress addresses
 //!  Service, EndpointSlice ──────────► service status: a VIP from the pool ──► router: serve it
+//!  the pods of this node ───────────► this pod: whether a rollout's second pod has room
 //!  service CIDR, kube-proxy, routes ► the pod range of a new cluster; later, conflicts with it
 //! ```
 //!
@@ -25,6 +26,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use clap::{Parser, Subcommand};
+use futures_util::future::OptionFuture;
 use tokio::net::UnixStream;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
@@ -33,6 +35,7 @@ use weft_api::{Request, Status};
 use weft_kube::cluster::{Affiliation, Rules, Step};
 use weft_kube::controller::{Action, Controller};
 use weft_kube::node::{Nodes, Settings};
+use weft_kube::resources::Resources;
 use weft_kube::scope::reservation_keeper;
 use weft_kube::services::{Assigner, Pool};
 use weft_program::{flags, log, value};
@@ -46,6 +49,7 @@ use io::list_watch::Watches;
 use io::other_network::{OtherNetwork, PodsHere};
 use io::pod_directory::PodDirectory;
 use io::range::RangeController;
+use io::room::RoomController;
 use io::router::{Router, Source};
 use io::supervisor::Supervisor;
 
@@ -76,6 +80,9 @@ struct Args {
     /// over
     #[arg(long, env = "WEFT_POD_DIR")]
     pod_dir: Option<PathBuf>,
+    /// The name of this pod; without it, a rollout may preempt other pods on a full node
+    #[arg(long, env = "WEFT_POD_NAME")]
+    pod_name: Option<String>,
     /// The directory in which the container runtime looks for CNI configurations
     #[arg(long, default_value = "/etc/cni/net.d")]
     cni_conf_dir: PathBuf,
@@ -156,7 +163,7 @@ fn main() -> ExitCode {
 /// one.
 fn ready(pod: Option<PodDirectory>) -> ExitCode {
     let pod = pod.context("the pod directory is required: set --pod-dir or WEFT_POD_DIR");
-    let Err(error) = pod.and_then(|pod| io::probe::ask(&pod.probe_socket())) else {
+    let Err(error) = pod.and_then(|pod| io::probe::ask(&pod)) else {
         return ExitCode::SUCCESS;
     };
     let _ = write!(std::io::stderr(), "{error:#}");
@@ -254,6 +261,19 @@ async fn run_controllers(args: Args) -> Result<()> {
     };
     let services = io::services::serve(watches.clone(), node.clone(), assigner, router.clone());
     let admin_policies = io::admin_policies::serve(api.client(), router.clone());
+    let allocatable = watch::Sender::new(None);
+    let gives_way = watch::Sender::new(false);
+    let room = args.pod_name.zip(pod.clone());
+    let room = room.map(|(name, directory)| RoomController {
+        api: api.clone(),
+        watches: watches.clone(),
+        node: node.clone(),
+        name,
+        directory,
+        allocatable: allocatable.subscribe(),
+        gives_way: gives_way.clone(),
+    });
+    let room = OptionFuture::from(room.map(RoomController::serve));
     let nodes = NodeReconciler {
         node,
         api,
@@ -268,6 +288,8 @@ async fn run_controllers(args: Args) -> Result<()> {
         pod,
         is_ours,
         keeps_reservations,
+        allocatable,
+        gives_way: gives_way.subscribe(),
         error_log: ErrorLog::default(),
     };
 
@@ -277,6 +299,7 @@ async fn run_controllers(args: Args) -> Result<()> {
         never = range_checks => match never {},
         never = services => match never {},
         never = admin_policies => match never {},
+        Some(never) = room => match never {},
     }
 }
 
@@ -353,6 +376,10 @@ struct NodeReconciler {
     is_ours: watch::Sender<bool>,
     /// Whether there are static IPs, and this is the node that expires them.
     keeps_reservations: watch::Sender<bool>,
+    /// What this node offers to pods.
+    allocatable: watch::Sender<Option<Resources>>,
+    /// Whether this pod gives way to its successor.
+    gives_way: watch::Receiver<bool>,
     error_log: ErrorLog,
 }
 
@@ -367,6 +394,7 @@ impl NodeReconciler {
                     Ok(_) => next = next.min(Instant::now() + DEBOUNCE),
                     Err(error) => self.error_log.log(format!("nodes: watch failed: {error}")),
                 },
+                Ok(()) = self.gives_way.changed() => next = Instant::now(),
                 () = self.other_network.changed() => next = next.min(Instant::now() + DEBOUNCE),
                 () = sleep_until(next) => {
                     let reconciled = match &watched.all {
@@ -386,6 +414,11 @@ impl NodeReconciler {
     }
 
     async fn reconcile(&mut self, nodes: &Nodes) -> Result<()> {
+        let allocatable = nodes.get(&self.node).map(|here| here.allocatable.clone());
+        if allocatable != *self.allocatable.borrow() {
+            self.allocatable.send_replace(allocatable);
+        }
+        self.controller.gives_way = *self.gives_way.borrow();
         let status = self.status(nodes).await?;
         let (affiliation, step) = self.cluster.check(nodes, &status).await;
 

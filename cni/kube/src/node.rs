@@ -7,6 +7,8 @@ use serde_json::json;
 use weft_api::{Code, Problem};
 use weft_program::value::switch;
 
+use crate::resources::Resources;
+
 /// The annotation with the name of the peer that runs on a node.
 pub const PEER_ANNOTATION: &str = "weft.dev/peer";
 /// The label with the site of a node.
@@ -31,6 +33,10 @@ pub struct Node {
     pub network: Network,
     /// When the Node object was created, as Unix time in seconds.
     pub created: i64,
+    /// What the node offers to pods.
+    pub allocatable: Resources,
+    /// Whether its kubelet has stopped reporting.
+    pub is_down: bool,
 }
 
 /// The condition `NetworkUnavailable` of a node.

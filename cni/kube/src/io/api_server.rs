@@ -13,6 +13,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 use weft_kube::node::{Network, Node, Nodes, PEER_ANNOTATION};
+use weft_kube::resources::Resources;
 
 use super::list_watch::Watches;
 use super::watch_cache::WatchCache;
@@ -70,6 +71,8 @@ pub(crate) struct NodeStatus {
     addresses: Vec<Address>,
     #[serde(default)]
     conditions: Vec<Condition>,
+    #[serde(default)]
+    allocatable: Resources,
 }
 
 #[derive(Clone, Debug, Deserialize)]
@@ -130,6 +133,11 @@ fn node(object: &NodeObject) -> Node {
             .creation_timestamp()
             .map(|time| time.0.as_second())
             .unwrap_or_default(),
+        is_down: status
+            .conditions
+            .iter()
+            .any(|one| one.kind == "Ready" && one.status == "Unknown"),
+        allocatable: status.allocatable.clone(),
         ..Node::labelled(|name| object.labels().get(name).map(String::as_str))
     }
 }

@@ -6,6 +6,7 @@
 //! synced       `kube` has read the cluster from the API server
 //! weft.sock    a link to the router's socket while that router is this pod's; `kube` uses no other
 //! serving      this pod's router has been able to attach pods, so `plugin` installs the CNI plugin
+//! giving-way   the node has no room for the next pod, so this one reports unready (`room.rs`)
 //! ```
 //!
 //! `kube` and `plugin` are containers of the pod, beside the one that runs the router. If
@@ -20,6 +21,7 @@ use weft_api::{Code, Problem, install_error_file};
 
 const SYNCED: &str = "synced";
 const SERVING: &str = "serving";
+const GIVING_WAY: &str = "giving-way";
 
 /// The directory of this pod.
 #[derive(Clone, Debug)]
@@ -46,6 +48,18 @@ impl PodDirectory {
         self.mark(SERVING)
     }
 
+    pub(crate) fn is_giving_way(&self) -> bool {
+        self.0.join(GIVING_WAY).exists()
+    }
+
+    pub(crate) fn set_giving_way(&self, gives_way: bool) -> Result<()> {
+        if gives_way {
+            self.mark(GIVING_WAY)
+        } else {
+            self.remove(&self.0.join(GIVING_WAY))
+        }
+    }
+
     /// Reports the error of the container `plugin`, if its last attempt has failed.
     pub(crate) fn install_problem(&self) -> Option<Problem> {
         let error = fs::read_to_string(install_error_file(&self.0.join(SERVING))).ok()?;
@@ -66,13 +80,15 @@ impl PodDirectory {
 
     /// Takes the router away from the other containers.
     pub(crate) fn unlink_router(&self) -> Result<()> {
-        for path in [self.router_socket(), self.0.join(SERVING)] {
-            match fs::remove_file(path) {
-                Err(error) if error.kind() == ErrorKind::NotFound => {}
-                removed => removed.with_context(|| self.failure())?,
-            }
+        self.remove(&self.router_socket())?;
+        self.remove(&self.0.join(SERVING))
+    }
+
+    fn remove(&self, path: &Path) -> Result<()> {
+        match fs::remove_file(path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            removed => removed.with_context(|| self.failure()),
         }
-        Ok(())
     }
 
     fn mark(&self, name: &str) -> Result<()> {

@@ -12,6 +12,8 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::UnixListener;
 use tokio::sync::watch;
 
+use super::pod_directory::PodDirectory;
+
 /// The answer of a ready pod. Any other is the reason why it is not.
 const READY: &str = "ready";
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -73,8 +75,13 @@ async fn answer_probes(
 }
 
 /// Fails with the reason why the pod is not ready.
-pub(crate) fn ask(socket: &Path) -> Result<()> {
-    let mut stream = UnixStream::connect(socket).context("the container has not started yet")?;
+pub(crate) fn ask(pod: &PodDirectory) -> Result<()> {
+    ensure!(
+        !pod.is_giving_way(),
+        "this node has no room for two Weft pods, so this one gives way to its successor"
+    );
+    let mut stream =
+        UnixStream::connect(pod.probe_socket()).context("the container has not started yet")?;
     stream.set_read_timeout(Some(TIMEOUT))?;
     let mut answer = String::new();
     stream

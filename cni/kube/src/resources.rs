@@ -1,0 +1,170 @@
+//! What pods request and nodes offer, counted as the scheduler counts it.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+
+/// The number of billionths in one unit. Kubernetes rounds every quantity to these.
+const UNIT: u128 = 1_000_000_000;
+
+/// Amounts by the name of their resource, such as `cpu`, in billionths.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(from = "BTreeMap<String, String>")]
+pub struct Resources(BTreeMap<String, u128>);
+
+impl From<BTreeMap<String, String>> for Resources {
+    fn from(texts: BTreeMap<String, String>) -> Self {
+        let amounts = texts
+            .into_iter()
+            .filter_map(|(name, text)| Some((name, quantity(&text)?)));
+        Self(amounts.collect())
+    }
+}
+
+impl Resources {
+    /// Whether a node that offers these has room for a `new` pod beside the `running` ones.
+    pub fn fits<'a>(&self, new: &Self, running: impl Iterator<Item = &'a Self>) -> bool {
+        let mut total = new.clone();
+        running.for_each(|pod| total.add(pod));
+        let mut requested = new.0.iter().filter(|(_, amount)| **amount > 0);
+        requested.all(|(name, _)| total.0.get(name) <= self.0.get(name))
+    }
+
+    fn add(&mut self, other: &Self) {
+        self.combine(other, u128::saturating_add);
+    }
+
+    fn combine(&mut self, other: &Self, operation: fn(u128, u128) -> u128) {
+        for (name, amount) in &other.0 {
+            let own = self.0.entry(name.clone()).or_default();
+            *own = operation(*own, *amount);
+        }
+    }
+}
+
+/// The fields of a Pod's `spec` that request resources.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Demands {
+    containers: Vec<Container>,
+    init_containers: Vec<Container>,
+    resources: Requirements,
+    overhead: Resources,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Container {
+    resources: Requirements,
+    restart_policy: String,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+struct Requirements {
+    requests: Resources,
+}
+
+impl Demands {
+    /// The requests of the whole pod, with one of the resource `pods`.
+    pub fn requests(&self) -> Resources {
+        // Init containers run one at a time, beside the sidecars that have started before them.
+        let mut running = Resources::default();
+        let mut peak = Resources::default();
+        for container in &self.init_containers {
+            let mut with_it = running.clone();
+            with_it.add(&container.resources.requests);
+            peak.combine(&with_it, u128::max);
+            if container.restart_policy == "Always" {
+                running = with_it;
+            }
+        }
+        for container in &self.containers {
+            running.add(&container.resources.requests);
+        }
+        peak.combine(&running, u128::max);
+        peak.combine(&self.resources.requests, |_, of_pod| of_pod);
+        peak.add(&self.overhead);
+        peak.0.insert("pods".to_owned(), UNIT);
+        peak
+    }
+}
+
+/// Parses a quantity as the API server writes it: an integer with a suffix or an exponent.
+fn quantity(text: &str) -> Option<u128> {
+    const DECIMAL: [&str; 10] = ["n", "u", "m", "", "k", "M", "G", "T", "P", "E"];
+    const BINARY: [&str; 6] = ["Ki", "Mi", "Gi", "Ti", "Pi", "Ei"];
+
+    let suffix = text.trim_start_matches(|letter: char| letter.is_ascii_digit());
+    let number: u128 = text.strip_suffix(suffix)?.parse().ok()?;
+    let power = |suffixes: &[&str]| {
+        let mut powers = suffixes.iter().zip(0_u32..);
+        powers.find_map(|(known, power)| (*known == suffix).then_some(power))
+    };
+    let factor = if let Some(power) = power(&DECIMAL) {
+        1000_u128.pow(power)
+    } else if let Some(power) = power(&BINARY) {
+        1024_u128.pow(power + 1) * UNIT
+    } else {
+        let exponent = suffix.strip_prefix('e')?.parse().ok()?;
+        10_u128.checked_pow(9_u32.checked_add_signed(exponent)?)?
+    };
+    Some(number.saturating_mul(factor))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn requests(spec: Value) -> Resources {
+        serde_json::from_value::<Demands>(spec).unwrap().requests()
+    }
+
+    fn container(cpu: &str) -> Value {
+        json!({"resources": {"requests": {"cpu": cpu}}})
+    }
+
+    #[test]
+    fn quantities_are_read_in_every_notation() {
+        for (one, other) in [
+            ("2", "2000m"),
+            ("1Gi", "1073741824"),
+            ("129M", "129e6"),
+            ("500u", "500e-6"),
+        ] {
+            assert!(quantity(one).is_some() && quantity(one) == quantity(other));
+        }
+        assert_eq!(["", "Mi", "1x", "1e99"].map(quantity), [None; 4]);
+    }
+
+    #[test]
+    fn a_pod_requests_its_peak_and_its_overhead() {
+        let mut sidecar = container("100m");
+        sidecar["restartPolicy"] = json!("Always");
+        let mut spec = json!({
+            "initContainers": [container("50m"), sidecar, container("400m")],
+            "containers": [container("200m"), container("100m"), {}],
+            "overhead": {"cpu": "10m"},
+        });
+        let of = |cpu| requests(json!({"containers": [container(cpu)]}));
+        assert_eq!(requests(spec.clone()), of("510m"));
+        spec["containers"][0] = container("1");
+        assert_eq!(requests(spec.clone()), of("1210m"));
+        spec["resources"] = json!({"requests": {"cpu": "2"}});
+        assert_eq!(requests(spec), of("2010m"));
+    }
+
+    #[test]
+    fn a_pod_fits_unless_something_that_it_requests_runs_out() {
+        let pod = requests(json!({"containers": [container("500m")]}));
+        let fits = |node: Value| {
+            let node: Resources = serde_json::from_value(node).unwrap();
+            node.fits(&pod, [&pod, &pod].into_iter())
+        };
+        assert!(fits(json!({"cpu": "1500m", "pods": "3"})));
+        assert!(!fits(json!({"cpu": "1499m", "pods": "3"})));
+        assert!(!fits(json!({"cpu": "1500m", "pods": "2"})));
+    }
+}
