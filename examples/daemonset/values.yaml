@@ -47,7 +47,7 @@ podMonitor:
   enabled: false
   labels: {}
 
-# With this class, a rollout preempts a pod on a full node. docs/upgrading.md has an alternative.
+# Only with this class does the kubelet protect the router from eviction and from the OOM killer.
 priorityClassName: system-node-critical
 
 # Without `maxSurge`, a node's encrypted traffic stops until its new pod runs.
@@ -70,6 +70,6 @@ resources:
     requests: {cpu: 1m, memory: 8Mi}
     limits: {memory: 64Mi}
 
-# Replaces the routers with cleanup pods; running pods lose their network. Run `helm uninstall`
-# afterwards.
+# Replaces the routers with cleanup pods; running pods lose their network. `helm uninstall` does
+# that itself, so this is for tools that only render the chart.
 uninstall: false
