@@ -335,7 +335,7 @@ e2e-kubernetes: tested
 	@tests/kubernetes/e2e.sh $(MODES)
 
 ALL_MODES := encrypted clear native dual k3s rke2 microk8s ipvs helm rollout flannel weave overlap \
-  membership two-clusters crowd neighbours readme
+  membership operations two-clusters crowd neighbours readme
 BASELINE_IMAGE := $(TARGET)/image/baseline.tar
 ### the same in every mode, with a rollback to the baseline and an upgrade from it
 e2e-kubernetes-all: tested

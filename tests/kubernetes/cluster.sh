@@ -12,6 +12,7 @@
 #   cluster.sh gone NODE             powers it off; `start NODE` is then a reboot
 #   cluster.sh signal NODE SERVICE KILL|STOP|CONT   SERVICE: kubelet, containerd, apiserver, …
 #   cluster.sh apiserver             starts that one again, and `proxy NODE` kube-proxy
+#   cluster.sh backup                takes a snapshot of etcd, and `restore` goes back to it
 #   cluster.sh spawn NODE SERVICE COMMAND...   a service of your own; its output is in now/log
 #   cluster.sh second NODE...        with CLUSTER=second: another cluster in 172.31.8.0/24, routed
 #                                    by `outside`, with its control plane on node8. The same
@@ -296,13 +297,17 @@ load() { # NODE IMAGE...
   done
 }
 
+kubelet() { # NODE [FLAG...]
+  spawn "$1" kubelet "$B/kubelet" --config="$C/$1.yaml" --kubeconfig="$C/$1.conf" \
+    --hostname-override="$1" --node-ip="$(address "$1")${DUAL_STACK:+,$IPV6:1${1#node}}" "${@:2}"
+}
+
 start() { # NODE [FLAG...]: runtime, images, kubelet, kube-proxy
   machine "$1"
   spawn "$1" containerd containerd -c "$C/$1.toml"
   wait_for "containerd of $1" inside "$1" ctr version
   load "$1" "$K"/images/{pause,tools}.tar "$S"/images/*.tar
-  spawn "$1" kubelet "$B/kubelet" --config="$C/$1.yaml" --kubeconfig="$C/$1.conf" \
-    --hostname-override="$1" --node-ip="$(address "$1")${DUAL_STACK:+,$IPV6:1${1#node}}" "${@:2}"
+  kubelet "$@"
   wait_for "$1" \
     inside "$1" "$B/kubectl" --kubeconfig="$C/admin.conf" --cache-dir=/run/kubectl get node "$1"
   proxy "$1"
@@ -363,6 +368,22 @@ control() { # on node1, as kubeadm has it: the API server must reach pods
     --root-ca-file="$C/ca.crt" --leader-elect=false ${API:+"--emulated-version=$API"}
   spawn $CONTROL scheduler "$B/kube-scheduler" --kubeconfig="$C/scheduler.conf" \
     --leader-elect=false ${API:+"--emulated-version=$API"}
+}
+
+snapshot() { inside $CONTROL env ETCDCTL_API=3 "$B/etcdctl" snapshot "$@"; }
+backup() { snapshot save "$S/backup.db"; }
+
+restore() { # and restarts what Kubernetes' documentation names
+  local service node
+  for service in apiserver etcd controller-manager scheduler; do signal $CONTROL $service KILL; done
+  rm -rf "${S:?}/etcd/$CONTROL"
+  snapshot restore "$S/backup.db" --data-dir="$S/etcd/$CONTROL"
+  control
+  for node in "$S"/run/node*; do
+    for service in kubelet kube-proxy; do signal "${node##*/}" $service KILL; done
+    kubelet "${node##*/}"
+    proxy "${node##*/}"
+  done
 }
 
 up() { # NODE...
@@ -440,7 +461,7 @@ case ${1:-help} in
     for node in "$S"/run/node*; do load "${node##*/}" "$S/images/${2##*/}"; done ;;
   in) inside "${@:2}" ;;
   kubectl | helm | second | start | gone | signal | spawn | apiserver | proxy | emulate | \
-    down | hold | guest)
+    backup | restore | down | hold | guest)
     "$@"
     ;;
   *) sed -n '2,/^set/{/^#/s/^# \?//p}' "$0" ;;

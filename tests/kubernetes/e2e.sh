@@ -180,7 +180,7 @@ removal() { holds "uninstall.yaml leaves nothing behind" uninstalled; }
 up() { # NODE...: the cluster of this mode, without a network
   local settings=()
   case $mode in
-    dual) settings=(DUAL_STACK=1) ;;
+    dual | operations) settings=(DUAL_STACK=1) ;;
     k3s | flannel) settings=("LIKE=$mode") ;;
     readme) settings=(LIKE=flannel) ;;
     rke2) settings=(LIKE=rke2 "PROXY=${PROXY:-nftables}" CNI_OWNER=997) ;;
@@ -196,7 +196,7 @@ up() { # NODE...: the cluster of this mode, without a network
 
 checks() ( # in a shell of its own, so that the next mode does not inherit these settings
   case $mode in
-    readme | helm | flannel | weave) up node1 node2 ;;
+    readme | helm | operations | flannel | weave) up node1 node2 ;;
     *) up node1 ;;
   esac
   . "$K/now/settings"
@@ -215,6 +215,7 @@ checks() ( # in a shell of its own, so that the next mode does not inherit these
       ;;
     ipvs) ipvs_checks ;;
     helm) value_checks; chart_checks ;;
+    operations) operation_checks ;;
     rollout) three_nodes && rollout_checks ;;
     two-clusters) two_clusters_checks ;;
     upstream) upstream_checks ;;

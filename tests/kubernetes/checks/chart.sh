@@ -89,26 +89,7 @@ helm_bad_upgrade() { # no router starts with this setting
     helm rollback weft && rolled_out && arrived 0.5 0
 }
 
-has_router_pending() {
-  routers -o json | jq -e 'any(.items[].status.conditions[]?; .reason == "Unschedulable")'
-}
-
-# As docs/upgrading.md says. With the router, the pod requests all but 50m of the CPUs of node2.
-full_node() {
-  local used free old
-  kubectl create priorityclass weft --value=1000000000 --preemption-policy=Never &&
-    helm upgrade weft "$chart" --reuse-values --set priorityClassName=weft && rolled_out || return 1
-  used=$(kubectl describe node node2 | awk '$1 == "cpu" { print $2 + 0 }') \
-    free=$(($(nproc) * 1000 - used - 50)) old=$(router node2)
-  kubectl run large --image=local/tools:1 --override-type=strategic \
-    --overrides="{\"spec\": {\"nodeName\": \"node2\",
-    \"terminationGracePeriodSeconds\": 0, \"containers\": [{\"name\": \"large\",
-    \"resources\": {\"requests\": {\"cpu\": \"${free}m\"}}}]}}" &&
-    ready pod/large && ours rollout restart daemonset/weft && soon has_router_pending && sleep 5 &&
-    ours delete "$old" && rolled_out && ready pod/large && kubectl delete pod large
-}
-
-helm_uninstall() { # as README says
+helm_uninstall() { # as README says for tools that run no hooks
   helm upgrade --install weft "$chart" --reuse-values --set uninstall=true && rolled_out &&
     helm uninstall weft && nothing_left
 }
@@ -128,6 +109,5 @@ chart_checks() {
   holds "a failed installation of the plugin is a problem until its cause is gone" \
     failed_installation
   holds "a pool that is not in the ConfigMap is a problem until it is there" misplaced_pool
-  holds "with a class that never preempts, a rollout spares the pods of a full node" full_node
   holds "the chart leaves nothing behind" helm_uninstall
 }

@@ -1,4 +1,4 @@
-# Two clusters share one pod network, as docs/kubernetes-multi-cluster.md says.
+# Two clusters share one pod network, as docs/kubernetes.md says.
 #
 #   paris: node1 (gateway), node2 ── outside ── tokyo: node8 (gateway), node9
 #                            (forwards only UDP 6783)
@@ -30,7 +30,7 @@ is_denied_to() { ! second fetches remote "$(address "$1")"; }    # POD
 
 clusters_are_joined() {
   local commands
-  commands=$(steps kubernetes-multi-cluster.md "Connect a new cluster" |
+  commands=$(steps kubernetes.md "Connect two clusters" |
     sed -e 's/^\$ kubectl/in_context/; s/^\$ //; s/kubectl/in_context/g' \
     -e 's/paris1/node1/; s/tokyo1/node8/; s/203.0.113.1/172.31.7.11/')
   second cluster second node8 node9 && open_link &&

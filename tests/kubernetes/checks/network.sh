@@ -23,6 +23,7 @@ manifest_from() { # FILE
         with_setting WEFT_PEERS 172.31.7.11 | with_setting WEFT_NATIVE_ROUTING eth0 | without_secret
         ;;
       dual) with_setting WEFT_IPV6_PREFIX fd00:32::/96 ;;
+      operations) with_setting WEFT_LOG_FORMAT json | without_secret ;;
       # An exec probe takes an emulated node several seconds.
       ipvs) sed 's/periodSeconds: 5/periodSeconds: 60/' ;;
       *) cat ;;

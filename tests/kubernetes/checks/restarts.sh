@@ -166,11 +166,9 @@ replaced_secret() { # each kubelet delivers it at a time of its own
   return $result
 }
 
-# The rollout is for the setting that names the file. From then on, pods need their routers.
-first_secret() {
-  local mode=encrypted new
-  new=$("$programs/weft" secret generate)
+first_secret() { # from then on, pods need their routers
   traffic
-  secret "$new" none && manifest | kubectl apply -f - && rolled_out &&
-    secret "$new" && soon all_use "$new" && soon all_on sleeve && arrived 1 300
+  ours delete --ignore-not-found secret weft && recipe "Encrypt a running cluster" &&
+    soon all_use "$(ours get secret weft -o 'jsonpath={.data.secret}' | base64 -d)" &&
+    soon all_on sleeve && arrived 1 300
 }
