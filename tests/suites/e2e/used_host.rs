@@ -1,6 +1,7 @@
 //! What worked on a host before Weft still works, and what was closed is still closed, unless a
 //! command has named the change. There is no model: the oracle is the same host without Weft.
 
+mod equipment;
 mod lab;
 mod probes;
 mod routes;
@@ -19,6 +20,8 @@ use weft_tests::problems::{Code, find};
 use weft_tests::traffic::{ECHO_PORT, Echo};
 use weft_tests::{Machine, deadline, scenario, seeds};
 
+use crate::offloads::is_supported;
+use equipment::{START_VPN, STOP_VPN};
 use lab::{Covering, Draw, FORWARDED_PORT, GUEST, HOST, Lab, NEIGHBOUR, VAULT};
 use probes::Probes;
 
@@ -47,7 +50,7 @@ fn a_host_works_as_it_did_before_weft() -> Result<()> {
 
 fn run(seed: u64) -> Result<()> {
     let mut rng = StdRng::seed_from_u64(seed);
-    let draw = Draw::new(&mut rng);
+    let mut draw = Draw::new(&mut rng);
     let mut steps = vec![Step::Route, Step::Vip, Step::Egress, Step::Policy];
     steps.shuffle(&mut rng);
     steps.insert(rng.random_range(2..=4), Step::Reboot);
@@ -58,10 +61,19 @@ fn run(seed: u64) -> Result<()> {
     let first_error = steps.iter().position(|step| *step == Step::ForeignRoutes);
     let at = rng.random_range(0..=first_error.unwrap_or_default());
     steps.insert(at, Step::SecondTable(rng.random()));
+    // The rules of a restarted VPN would take the packets of a VRF, also without Weft.
+    if draw.equipment.has_vpn && !draw.equipment.has_vrf {
+        let route = steps.iter().position(|step| *step == Step::Route);
+        let at = rng.random_range(route.unwrap_or_default()..steps.len());
+        steps.insert(at + 1, Step::RestartVpn);
+    }
     steps.insert(0, Step::Install);
     steps.push(Step::Uninstall);
 
     scenario(|fabric| {
+        let scratch = fabric.container("scratch")?;
+        draw.equipment.has_vrf &= is_supported(scratch.netns().ip("link add type vrf table 1"))?;
+        println!("seed {seed} has {:?}", draw.equipment);
         let lab = Lab::new(fabric, draw)?;
         let mut trial = Trial {
             probes: Probes::record(&lab)?,
@@ -98,6 +110,7 @@ enum Step {
     /// With the seed of its routes.
     SecondTable(u64),
     Widen,
+    RestartVpn,
     Reboot,
     Uninstall,
 }
@@ -119,6 +132,10 @@ impl Trial<'_> {
             Step::Install => {
                 self.install()?;
                 self.attach()?;
+                let Lab {
+                    host, peer, draw, ..
+                } = &self.lab;
+                draw.equipment.check_mtu(host, peer, !draw.has_two_sites)?;
             }
             Step::Route => self.route()?,
             Step::Vip => {
@@ -145,6 +162,9 @@ impl Trial<'_> {
             }
             Step::SecondTable(seed) => routes::try_second_table(self, seed)?,
             Step::Widen => self.widen()?,
+            Step::RestartVpn => {
+                host.shell(&format!("set -e; {STOP_VPN}; {START_VPN}"))?;
+            }
             Step::Reboot => {
                 let (web, _) = self.web.as_ref().context("no container")?;
                 self.lab
@@ -188,19 +208,21 @@ impl Trial<'_> {
         let mut has_overlap = draw.uses_range();
         let mut takes_port_53 = draw.dns_server == "0.0.0.0";
         let mut needs_force = draw.early_route.is_some();
-        let before = self.lab.snapshot()?;
         loop {
             let Lab { host, peer, .. } = &self.lab;
-            let outcome = if draw.joins {
+            let command = if draw.joins {
                 peer.lose_disk()?;
+                draw.equipment.connect(host, peer)?;
                 peer.shell(&format!(
                     "./weft init {founding} {}",
                     draw.site_flags("there")
                 ))?;
-                host.run(&join_command(peer, &flags), "")?
+                join_command(peer, &flags)
             } else {
-                host.run(&format!("./weft init {founding} {flags}"), "")?
+                format!("./weft init {founding} {flags}")
             };
+            let before = self.lab.snapshot()?;
+            let outcome = host.run(&command, "")?;
             if outcome.code == 0 {
                 break;
             }

@@ -21,6 +21,7 @@ use weft_tests::traffic::Echo;
 use weft_tests::{Fabric, Host, Machine, Netns, deadline};
 
 use super::LIMIT;
+use super::equipment::{Equipment, STOP_VPN, TUNNELLED};
 
 /// The host's addresses, on its LAN and on the bridge of its guest.
 pub(super) const HOST: [&str; 4] = ["10.99.0.1", "fd99::1", "172.17.0.1", "fd17::1"];
@@ -61,6 +62,7 @@ pub(super) struct Draw {
     pub(super) late_route: Covering,
     /// Whether the operator changes the range in the config file, instead of with a flag.
     pub(super) edits_config: bool,
+    pub(super) equipment: Equipment,
 }
 
 /// A route that covers a whole range, by the host's router.
@@ -132,6 +134,7 @@ impl Draw {
             early_route: rng.random_bool(0.6).then(|| Covering::new(rng)),
             late_route: Covering::new(rng),
             edits_config: rng.random(),
+            equipment: Equipment::new(rng),
         }
     }
 
@@ -149,10 +152,11 @@ impl Draw {
     }
 
     pub(super) fn site_flags(self, site: &str) -> String {
+        let flags = self.equipment.flags();
         if self.has_two_sites {
-            format!("--site {site} --gateway")
+            format!("--site {site} --gateway {flags}")
         } else {
-            String::new()
+            flags
         }
     }
 
@@ -244,13 +248,15 @@ impl<'a> Lab<'a> {
         let peer = Machine::start(fabric, peer)?;
         peer.shell("echo nameserver 127.0.0.53 >/etc/resolv.conf")?;
         let mut namespaces = BTreeMap::new();
-        for (machine, names) in [(&host, ["guest", "web"]), (&peer, ["user", "intruder"])] {
-            for name in names {
+        for (machine, names) in [
+            (&host, &["guest", "web", "console", "vm1", "vm2"][..]),
+            (&peer, &["user", "intruder"]),
+        ] {
+            for &name in names {
                 machine.shell(&format!("ip netns add {name}"))?;
                 namespaces.insert(name, machine.netns(name)?);
             }
         }
-        host.shell(&draw.boot_script())?;
         let mut lab = Self {
             draw,
             sessions: Vec::new(),
@@ -264,6 +270,8 @@ impl<'a> Lab<'a> {
             far,
             router: fabric.netns(),
         };
+        lab.boot()?;
+        let tunnelled = Vec::from_iter(draw.equipment.machines.map(|_| TUNNELLED));
         // Behind NAT, a client needs the reply from the very address that it has asked.
         for (name, addresses) in [
             ("host", vec!["::"]),
@@ -271,6 +279,7 @@ impl<'a> Lab<'a> {
             ("neighbour", [NEIGHBOUR, STORAGE].concat()),
             ("far", [FAR, VAULT].concat()),
             ("router", vec![draw.operator, draw.resolver]),
+            ("vm2", tunnelled),
         ] {
             let netns = lab.client(name)?;
             deadline::until_true("IPv6 is up", LIMIT, || {
@@ -294,6 +303,14 @@ impl<'a> Lab<'a> {
             "router" => self.router,
             _ => self.namespaces.get(name).context("no such client")?,
         })
+    }
+
+    fn boot(&self) -> Result<()> {
+        let equipment = self.draw.equipment;
+        self.host.shell(&self.draw.boot_script())?;
+        self.host
+            .shell(&equipment.boot_script(self.draw.fixed_range()))?;
+        equipment.connect(&self.host, &self.peer)
     }
 
     /// Binds the DNS server's port, and lets the operator and `far` log in.
@@ -354,6 +371,7 @@ impl<'a> Lab<'a> {
         self.sessions.clear();
         self.dns_server = None;
         self.host.power_off()?;
+        self.host.shell(STOP_VPN)?;
         self.host.shell(
             "conntrack -F; for ip in 'ip -4' 'ip -6'; do
                 for rule in $($ip rule | grep -o '^6..'); do $ip rule del priority $rule; done
@@ -362,7 +380,7 @@ impl<'a> Lab<'a> {
                 done
             done",
         )?;
-        self.host.shell(&self.draw.boot_script())?;
+        self.boot()?;
         self.host
             .shell(&format!("set -e; {}", self.later_routes.join("\n")))?;
         self.host.shell(start)?;

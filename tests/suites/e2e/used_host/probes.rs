@@ -10,6 +10,7 @@ use weft_tests::timing::Mode;
 use weft_tests::traffic::ECHO_PORT;
 
 use super::LIMIT;
+use super::equipment::{MANAGEMENT, TUNNELLED};
 use super::lab::{FAR, FORWARDED_PORT, GUEST, HOST, Lab, NEIGHBOUR, RELAYED_PORT, STORAGE, VAULT};
 
 const TIMEOUT: Duration = Duration::from_millis(700);
@@ -65,6 +66,14 @@ impl Probes {
                 (HOST[0].parse()?, RELAYED_PORT),
                 lab.draw.forwards,
             );
+        }
+        if lab.draw.equipment.has_vrf {
+            for address in MANAGEMENT {
+                probes.expect_tcp("console", (address.parse()?, ECHO_PORT), true);
+            }
+        }
+        if lab.draw.equipment.machines.is_some() {
+            probes.expect("vm1", (TUNNELLED.parse()?, ECHO_PORT), true);
         }
         let mut stable_rounds = 0;
         while stable_rounds < 2 {
