@@ -25,6 +25,11 @@ fn a_flooded_router_takes_sched_rr_within_its_budget_and_gives_it_back() -> Resu
 }
 
 #[test]
+fn sleeve_polls_only_during_a_conversation() -> Result<()> {
+    scenario_alone(overhead::conversation)
+}
+
+#[test]
 fn the_routers_do_not_work_more_when_gigabytes_pass_by_fastpath() -> Result<()> {
     scenario_alone(datapath::gigabytes_by_fastpath)
 }

@@ -13,6 +13,7 @@ use weft_tests::host::{attach_each, cluster, wait_all_on};
 use weft_tests::problems::{Code, wait_ended, wait_problem};
 use weft_tests::process::Process;
 use weft_tests::sniff::Sniffer;
+use weft_tests::timing::Mode;
 use weft_tests::traffic::{Background, carry, pattern, wait_reaches};
 use weft_tests::{Fabric, Host, Netns, deadline, scenario};
 
@@ -20,6 +21,7 @@ const LIMIT: Duration = Duration::from_secs(20);
 /// Longer than Linux takes to announce a new interface.
 const ANNOUNCEMENTS: Duration = Duration::from_secs(4);
 const REALTIME: &str = "weft_sleeve_realtime_seconds_total";
+const POLLING: &str = "weft_sleeve_polling_seconds_total";
 
 #[test]
 fn only_a_container_without_a_spoof_check_announces_its_start_to_other_hosts() -> Result<()> {
@@ -134,6 +136,29 @@ pub(crate) fn starved_router(fabric: &Fabric) -> Result<()> {
         is_over.store(true, Ordering::Relaxed);
         result.and(traffic.join().expect("a transfer does not panic"))
     })
+}
+
+pub(crate) fn conversation(fabric: &Fabric) -> Result<()> {
+    let mut hosts = fabric.hosts(2)?;
+    cluster(&mut hosts, &[])?;
+    wait_all_on(&hosts, "sleeve")?;
+    let containers = attach_each(fabric, &hosts)?;
+    let server = containers[1].address();
+    wait_reaches(containers[0].netns(), server, LIMIT)?;
+    let seconds_polled_for = |pings: &str| {
+        let before = Counters::of(&hosts[0])?.sum(POLLING);
+        let mut ping = Command::new("ping");
+        ping.args(pings.split(' ')).arg(server.to_string());
+        let outcome = containers[0].netns().execute(&mut ping, "", LIMIT)?;
+        outcome.success("ping")?;
+        anyhow::Ok(Counters::of(&hosts[0])?.sum(POLLING) - before)
+    };
+
+    let sparse = seconds_polled_for("-q -i 0.02 -c 20")?;
+    ensure!(sparse == 0.0, "sparse pings have caused polling");
+    // Each ping is sent as soon as the last is answered. A busy machine rightly does not poll.
+    let eager = seconds_polled_for("-q -f -c 2000")?;
+    Mode::current().check(eager > 0.0, &format!("polled for {eager} s"))
 }
 
 /// Sends small datagrams that look like sleeve's, as fast as possible.
