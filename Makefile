@@ -370,8 +370,9 @@ measured: build-release
 	@tests/scripts/setup.sh bench
 	$(CARGO) build --quiet $(TESTED) --bin bench
 
-# ONLY=sleeve,cni: some rows. ROUNDS=12: how many samples of each.
-### applications, a full node, and streams against kernel VXLAN and WireGuard; docs/benchmarks.md
+# ONLY=sleeve,cni: some rows. ROUNDS=12: how many samples of each. NEBULA=DIR: other binaries than
+# Debian's.
+### applications, streams and commands, against kernel VXLAN and Nebula; docs/performance.md
 bench: measured
 	@tests/bench/peers.sh $(TARGET)/bench
 	@tests/scripts/as-root.sh env $(MEASURED) $(TARGET)/debug/bench clock only=$(ONLY) rounds=$(ROUNDS)

@@ -4,11 +4,11 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use weft_tests::deadline;
 use weft_tests::process::Process;
-use weft_tests::{deadline, sys};
 
 use crate::clock::{heading, row};
-use crate::samples::Pairs;
+use crate::samples::{Pairs, busy_seconds};
 use crate::stage::{Cable, Stage};
 use crate::system::System;
 
@@ -77,12 +77,15 @@ impl Load {
     }
 }
 
-/// Compares fastpath and sleeve with kernel VXLAN.
+/// Compares fastpath with kernel VXLAN, and sleeve with Nebula.
 pub(crate) fn compare(rounds: usize) -> Result<()> {
-    let reference = build(System::Vxlan, "")?;
-    for system in [System::Fastpath, System::Sleeve] {
+    for [system, other] in [
+        [System::Fastpath, System::Vxlan],
+        [System::Sleeve, System::Nebula],
+    ] {
         let stage = build(system, "")?;
-        heading(&format!("{} / vxlan", system.name()));
+        let reference = build(other, "")?;
+        heading(&format!("{} / {}", system.name(), other.name()));
         for load in LOADS {
             let sample = |side: usize| load.sample([&stage, &reference][side]);
             let [rates, times] = Pairs::take_several(rounds, sample)?;
@@ -131,16 +134,4 @@ fn run_client(stage: &Stage, line: &str) -> Result<String> {
         .netns()
         .execute(&mut client, "", TIMEOUT)?
         .success(line)
-}
-
-/// Returns the time that all CPUs together have worked since the boot.
-fn busy_seconds() -> Result<f64> {
-    let stat = std::fs::read_to_string("/proc/stat")?;
-    let fields: Vec<&str> = stat.split_whitespace().collect();
-    let mut ticks = 0.0;
-    // The columns user, nice, system, irq and softirq.
-    for column in [1, 2, 3, 6, 7] {
-        ticks += fields[column].parse::<f64>()?;
-    }
-    Ok(ticks / sys::clock_ticks())
 }

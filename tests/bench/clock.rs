@@ -9,20 +9,21 @@ use anyhow::Result;
 
 use crate::samples::Pairs;
 use crate::stage::{Cable, Stage};
-use crate::system::{System, cipher};
+use crate::system::{System, cipher, nebula_version};
 use crate::traffic::{self, Measure};
-use crate::{Settings, applications, full_node, pods, say, sites, threads};
+use crate::{Settings, applications, commands, datagrams, full_node, pods, say, sites, threads};
 
 const ROUNDS: usize = 12;
 const STREAM: Duration = Duration::from_millis(180);
 const PINGS: u16 = 300;
 
 /// Each system with its reference.
-const COMPARISONS: [[System; 2]; 8] = [
+const COMPARISONS: [[System; 2]; 9] = [
     [System::Fastpath, System::Vxlan],
     [System::Native, System::Vxlan],
     [System::Policies, System::FastpathDocker],
     [System::Sleeve, System::Vxlan],
+    [System::Sleeve, System::Nebula],
     [System::Sleeve, System::Wireguard],
     [System::Sleeve, System::WireguardGo],
     [System::Pcap, System::Vxlan],
@@ -35,17 +36,29 @@ pub(crate) fn run(settings: &Settings) -> Result<()> {
         .map(|[system, _]| system.name())
         .collect();
     rows.dedup();
-    rows.extend(["sites", "applications", "full-node", "cni", "threads"]);
+    rows.extend([
+        "udp",
+        "sites",
+        "applications",
+        "full-node",
+        "cni",
+        "commands",
+        "threads",
+    ]);
     settings.check_rows(&rows)?;
     let rounds = settings.rounds.unwrap_or(ROUNDS);
     say(&format!(
-        "Medians of {rounds} rounds. Sleeve uses {}, and WireGuard ChaCha20-Poly1305.",
+        "Medians of up to {rounds} rounds. Sleeve uses {}, and WireGuard ChaCha20-Poly1305.",
         cipher()
     ));
+    say(&format!("Nebula is version {}.", nebula_version()?));
     let comparisons = COMPARISONS
         .into_iter()
         .filter(|[system, _]| settings.wants(system.name()));
     compare(comparisons.collect(), rounds)?;
+    if settings.wants("udp") {
+        datagrams::compare(rounds.div_ceil(2))?;
+    }
     if settings.wants("sites") {
         sites::compare(rounds.div_ceil(2))?;
     }
@@ -57,6 +70,9 @@ pub(crate) fn run(settings: &Settings) -> Result<()> {
     }
     if settings.wants("cni") {
         pods::compare(rounds * 5)?;
+    }
+    if settings.wants("commands") {
+        commands::compare(rounds.div_ceil(4))?;
     }
     if settings.wants("threads") {
         threads::compare(rounds.div_ceil(2))?;

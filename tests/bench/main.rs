@@ -1,17 +1,19 @@
-//! Benchmarks of this build against kernel VXLAN and WireGuard. `docs/benchmarks.md` explains the
-//! method.
+//! Benchmarks of this build against kernel VXLAN, Nebula and WireGuard. `docs/performance.md`
+//! explains the method.
 //!
 //! Each [`system`] connects two containers on a [`stage`], and [`traffic`] takes samples there.
 //! Four commands use them:
 //!
 //! - `clock` compares samples that were taken one after the other: `clock.rs`, `applications.rs`,
-//!   `full_node.rs`, `pods.rs`, `sites.rs`, `threads.rs`.
+//!   `commands.rs`, `datagrams.rs`, `full_node.rs`, `pods.rs`, `sites.rs`, `threads.rs`.
 //! - `instructions` runs `count` in emulated machines, and compares with the repository.
 //! - `count` takes samples where the clock counts instructions. Both are in `instructions.rs`.
 //! - `internet` measures over lossy, high-latency links: `internet.rs`.
 
 mod applications;
 mod clock;
+mod commands;
+mod datagrams;
 mod full_node;
 mod instructions;
 mod internet;

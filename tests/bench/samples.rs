@@ -2,6 +2,7 @@
 //! are compared.
 
 use anyhow::Result;
+use weft_tests::sys;
 
 /// Pairs of samples: one of a system, and one of its reference that was taken right before or
 /// after.
@@ -12,37 +13,47 @@ impl Pairs {
     /// Takes another pair. `sample` receives 0 for the system and 1 for the reference, and the
     /// order alternates.
     pub(crate) fn take(&mut self, mut sample: impl FnMut(usize) -> Result<f64>) -> Result<()> {
-        let first = self.0.len() % 2;
-        let mut pair = [0.0; 2];
+        Self::take_each(std::array::from_mut(self), |side| Ok([sample(side)?]))
+    }
+
+    /// Takes another pair of samples that have several figures, and adds each figure to its pairs.
+    pub(crate) fn take_each<const N: usize>(
+        figures: &mut [Self; N],
+        mut sample: impl FnMut(usize) -> Result<[f64; N]>,
+    ) -> Result<()> {
+        let first = figures.first().map_or(0, |pairs| pairs.0.len() % 2);
+        let mut pair = [[0.0; N]; 2];
         pair[first] = sample(first)?;
         pair[1 - first] = sample(1 - first)?;
-        self.0.push(pair);
+        for (figure, pairs) in figures.iter_mut().enumerate() {
+            pairs.0.push(pair.map(|side| side[figure]));
+        }
         Ok(())
     }
 
-    /// Takes `rounds` pairs of samples that have several figures. Returns the pairs of each figure.
+    /// Takes `rounds` such pairs. Returns the pairs of each figure.
     pub(crate) fn take_several<const N: usize>(
         rounds: usize,
         mut sample: impl FnMut(usize) -> Result<[f64; N]>,
     ) -> Result<[Self; N]> {
-        let mut all = std::array::from_fn(|_| Self::default());
-        for round in 0..rounds {
-            let first = round % 2;
-            let mut pair = [[0.0; N]; 2];
-            pair[first] = sample(first)?;
-            pair[1 - first] = sample(1 - first)?;
-            for (figure, pairs) in all.iter_mut().enumerate() {
-                pairs.0.push(pair.map(|side| side[figure]));
-            }
+        let mut figures = std::array::from_fn(|_| Self::default());
+        for _ in 0..rounds {
+            Self::take_each(&mut figures, &mut sample)?;
         }
-        Ok(all)
+        Ok(figures)
     }
 
     /// The medians of the system, the reference and their ratios, and the interquartile range of
-    /// the ratios.
+    /// the ratios. A reference of zero gives no ratio.
     pub(crate) fn summary(&self) -> String {
         let [own, reference] = [0, 1].map(|side| median(self.0.iter().map(|pair| pair[side])));
-        let ratios = || self.0.iter().map(|[own, reference]| own / reference);
+        if reference == 0.0 {
+            return format!("{own:>9.2} {reference:>9.2}");
+        }
+        let ratios = || {
+            let ratios = self.0.iter().map(|[own, reference]| own / reference);
+            ratios.filter(|ratio| !ratio.is_nan())
+        };
         let [low, middle, high] = [25, 50, 75].map(|percent| percentile(ratios(), percent));
         format!("{own:>9.2} {reference:>9.2} {middle:>7.2}  ({low:.2} to {high:.2})")
     }
@@ -62,6 +73,18 @@ pub(crate) fn percentile(values: impl IntoIterator<Item = f64>, percent: usize) 
     };
     let place = last * percent;
     values[place / 100].midpoint(values[place.div_ceil(100)])
+}
+
+/// Returns the time that all CPUs together have worked since the boot.
+pub(crate) fn busy_seconds() -> Result<f64> {
+    let stat = std::fs::read_to_string("/proc/stat")?;
+    let fields: Vec<&str> = stat.split_whitespace().collect();
+    let mut ticks = 0.0;
+    // The columns user, nice, system, irq and softirq.
+    for column in [1, 2, 3, 6, 7] {
+        ticks += fields[column].parse::<f64>()?;
+    }
+    Ok(ticks / sys::clock_ticks())
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! Measures two sites across a distant line without a rate limit, against two routers of one site
-//! across the same line. Those neither segment TCP nor relay it.
+//! Measures two sites across a distant line without a rate limit, against Nebula across the same
+//! line.
 
 use std::time::Duration;
 
@@ -15,16 +15,17 @@ const ONE_WAY: Duration = Duration::from_millis(10);
 const TIME: Duration = Duration::from_secs(4);
 
 pub(crate) fn compare(rounds: usize) -> Result<()> {
-    let one_site = build(System::Sleeve)?;
+    let nebula = build(System::Nebula)?;
     // With fewer streams, TCP's window bounds the rate on a line without loss.
     let relayed = Stage::behind_gateways(ONE_WAY)?;
-    compare_line("20 ms", [&relayed, &one_site], 8, rounds)?;
+    compare_line("behind gateways", [&relayed, &nebula], 8, rounds)?;
     drop(relayed);
 
     let gateways = build(System::Sites)?;
+    compare_line("on gateways", [&gateways, &nebula], 8, rounds)?;
     set_line(&gateways, 1)?;
-    set_line(&one_site, 1)?;
-    compare_line("0.1 % loss", [&gateways, &one_site], 4, rounds)
+    set_line(&nebula, 1)?;
+    compare_line("with 0.1 % loss", [&gateways, &nebula], 4, rounds)
 }
 
 fn compare_line(line: &str, stages: [&Stage; 2], streams: u32, rounds: usize) -> Result<()> {
@@ -35,9 +36,9 @@ fn compare_line(line: &str, stages: [&Stage; 2], streams: u32, rounds: usize) ->
         Ok([gigabits * 1e3, retransmissions, round_trip])
     })?;
     let titles = ["Mbit/s", "retransmissions", "ping, p90, ms"];
+    heading(&format!("20 ms, {streams} streams {line}"));
     for (title, pairs) in titles.iter().zip(&figures) {
-        heading(&format!("{line}, {streams} streams: {title}"));
-        row("two sites", "one site", pairs);
+        row(&format!("{title}: sites"), "nebula", pairs);
     }
     Ok(())
 }

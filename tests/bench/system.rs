@@ -1,17 +1,20 @@
 //! The systems that are compared. Each connects the two containers of a stage, by the commands that
 //! its users type.
 
+mod nebula;
 mod policies;
 mod weft;
 mod wireguard;
 
+use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use weft_tests::traffic::wait_reaches;
 
 use crate::stage::Stage;
-pub(crate) use weft::{cipher, encrypted};
+pub(crate) use nebula::version as nebula_version;
+pub(crate) use weft::{SECRET, cipher, encrypted};
 pub(crate) use wireguard::remove_sockets;
 
 /// A method of connecting containers on two hosts.
@@ -40,6 +43,8 @@ pub(crate) enum System {
     Wireguard,
     /// WireGuard in user space.
     WireguardGo,
+    /// Nebula, with AES-256-GCM.
+    Nebula,
     /// Weft, encrypted.
     Sleeve,
     /// The same with libpcap.
@@ -65,6 +70,7 @@ impl System {
             Self::Native => "native",
             Self::Wireguard => "wireguard",
             Self::WireguardGo => "wireguard-go",
+            Self::Nebula => "nebula",
             Self::Sleeve => "sleeve",
             Self::Pcap => "pcap",
             Self::SleeveChaCha => "sleeve-chacha",
@@ -103,6 +109,7 @@ impl System {
             Self::Native => weft::clear(stage, &["--native-routing", "eth0"], "native"),
             Self::Wireguard => wireguard::in_kernel(stage),
             Self::WireguardGo => wireguard::in_user_space(stage),
+            Self::Nebula => nebula::connect(stage),
             Self::Sleeve | Self::SleeveDocker => encrypted(stage, &["--capture", "vnet"]),
             Self::Pcap => encrypted(stage, &["--capture", "pcap"]),
             Self::SleeveChaCha => encrypted(
@@ -128,7 +135,8 @@ impl System {
             | Self::Vxlan
             | Self::VxlanDocker
             | Self::Wireguard
-            | Self::WireguardGo => Ok(()),
+            | Self::WireguardGo
+            | Self::Nebula => Ok(()),
             Self::Fastpath | Self::NoRules | Self::FastpathDocker | Self::Policies => {
                 weft::is_on(stage, "fastpath")
             }
@@ -138,6 +146,17 @@ impl System {
             }
         }
     }
+}
+
+/// Returns the path of a program that `peers.sh` has put into the target directory.
+fn peer_program(name: &str) -> Result<PathBuf> {
+    let program = std::env::current_exe()?.with_file_name(format!("../bench/{name}"));
+    ensure!(
+        program.exists(),
+        "there is no {}; tests/bench/peers.sh fetches it",
+        program.display()
+    );
+    Ok(program)
 }
 
 fn routed(stage: &mut Stage) -> Result<()> {

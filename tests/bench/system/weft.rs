@@ -5,7 +5,7 @@ use weft_tests::host::{connection, mesh, settle, wait_all_on};
 
 use crate::stage::Stage;
 
-const SECRET: &str = "a secret of the bench, as good as any";
+pub(crate) const SECRET: &str = "a secret of the bench, as good as any";
 
 /// Routers without a secret, which must select this datapath.
 pub(super) fn clear(stage: &mut Stage, arguments: &[&str], datapath: &str) -> Result<()> {

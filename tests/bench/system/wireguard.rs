@@ -4,10 +4,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use weft_tests::deadline;
 use weft_tests::process::Process;
 
+use super::peer_program;
 use crate::stage::{Stage, run};
 
 const PORT: u16 = 51820;
@@ -22,14 +23,8 @@ pub(super) fn in_kernel(stage: &mut Stage) -> Result<()> {
     configure(stage, ["wg0", "wg0"])
 }
 
-/// Runs the wireguard-go binary that `peers.sh` put into the target directory.
 pub(super) fn in_user_space(stage: &mut Stage) -> Result<()> {
-    let program = std::env::current_exe()?.with_file_name("../bench/wireguard-go");
-    ensure!(
-        program.exists(),
-        "there is no {}; tests/bench/peers.sh fetches it",
-        program.display()
-    );
+    let program = peer_program("wireguard-go")?;
     let names = interfaces();
     for (host, name) in stage.hosts.iter().zip(&names) {
         let mut daemon = Command::new(&program);
