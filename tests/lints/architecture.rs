@@ -245,7 +245,10 @@ fn crates_depend_only_on_the_allowed_crates() -> Result<()> {
             "weft-docker",
             &["weft-api", "weft-nftables", "weft-program"],
         ),
-        ("weft-kube", &["weft-api", "weft-policy", "weft-program"]),
+        (
+            "weft-kube",
+            &["weft-api", "weft-policy", "weft-program", "weft-testbed"],
+        ),
         (
             "weft-tests",
             &[

@@ -170,6 +170,8 @@ impl Settings {
 
 #[cfg(test)]
 mod tests {
+    use weft_testbed::assert_problem;
+
     use super::*;
 
     fn node(last: u8, site: &str, gateway: bool) -> Node {
@@ -180,11 +182,6 @@ mod tests {
             gateway,
             ..Node::default()
         }
-    }
-
-    fn assert_problem(found: Option<Problem>, code: Code) -> Problem {
-        assert_eq!(json!(found)["code"], code.as_str());
-        found.unwrap()
     }
 
     #[test]

@@ -110,13 +110,9 @@ impl ForeignPods {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+    use weft_testbed::assert_problem;
 
     use super::*;
-
-    fn assert_problem(found: Option<Problem>, code: Code) -> Problem {
-        assert_eq!(json!(found)["code"], code.as_str());
-        found.unwrap()
-    }
 
     #[test]
     fn a_configuration_is_reported_unless_it_leads_to_weft() {

@@ -263,6 +263,7 @@ fn hex_address(word: &str) -> Option<Ipv4Addr> {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+    use weft_testbed::assert_problem;
 
     use super::*;
 
@@ -364,11 +365,6 @@ mod tests {
     }
 
     #[track_caller]
-    fn assert_problem(found: Option<Problem>, code: Code) -> Problem {
-        assert_eq!(json!(found)["code"], code.as_str());
-        found.unwrap()
-    }
-
     #[test]
     fn a_record_of_another_range_is_reported() {
         assert_problem(

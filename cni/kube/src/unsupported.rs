@@ -56,11 +56,9 @@ pub fn missing_ipv6(prefix: &str) -> Problem {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use weft_testbed::assert_problem;
 
-    fn assert_problem(found: Option<Problem>, code: Code) -> Problem {
-        found.filter(|problem| problem.code == code).unwrap()
-    }
+    use super::*;
 
     #[test]
     fn a_bandwidth_limit_is_reported_unless_a_plugin_takes_it() {

@@ -106,11 +106,9 @@ impl PodDirectory {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use weft_testbed::assert_problem;
 
-    fn assert_problem(found: Option<Problem>, code: Code) -> Problem {
-        found.filter(|problem| problem.code == code).unwrap()
-    }
+    use super::*;
 
     #[test]
     fn the_error_of_the_installer_is_a_problem() {

@@ -331,11 +331,9 @@ fn served_here(slice: &EndpointSlice, node: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use weft_testbed::assert_problem;
 
-    fn assert_problem(found: Option<Problem>, code: Code) {
-        assert_eq!(found.map(|problem| problem.code), Some(code));
-    }
+    use super::*;
 
     #[test]
     fn a_denied_write_is_a_problem_and_a_throttled_one_is_not() {
