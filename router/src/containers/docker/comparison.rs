@@ -10,6 +10,8 @@ use weft_api::{Code, DockerContainer, DockerHeartbeat, Problem, Remedy};
 use crate::containers::Containers;
 
 const CREATE: &str = "docker network create -d weft --ipam-driver weft";
+/// The network that `weft init` creates.
+const SHARED: &str = "weft";
 /// The most containers that get a problem each.
 const CONTAINER_LIMIT: usize = 10;
 
@@ -44,7 +46,12 @@ fn missing_networks(docker: &DockerHeartbeat, containers: &Containers) -> Vec<Pr
         return Vec::new();
     };
     let missing = |network: &str, message: String, advice: &str| {
-        let create = format!("{CREATE} --subnet {range} {network}");
+        // The range as its subnet would open a private network to all others.
+        let create = if network == SHARED {
+            format!("{CREATE} --subnet {range} {network}")
+        } else {
+            format!("{CREATE} {network}")
+        };
         let remedy = Remedy::new(advice).with(containers.settings.host.run(create.split(' ')));
         Problem::warning(Code::DockerNetworkMissing, network, message, remedy)
     };
@@ -68,7 +75,7 @@ fn missing_networks(docker: &DockerHeartbeat, containers: &Containers) -> Vec<Pr
     if needed.is_empty() && docker.has_networks == Some(false) {
         let message =
             "Docker has no Weft network, so its containers cannot reach those of other hosts";
-        return vec![missing("weft", message.to_owned(), "create one")];
+        return vec![missing(SHARED, message.to_owned(), "create one")];
     }
 
     let advice =
