@@ -145,6 +145,28 @@ impl Docker {
             .success(&format!("docker-compose {}", words.join(" ")))
     }
 
+    /// Runs `docker-compose` with the files in this directory.
+    ///
+    /// # Errors
+    /// When it fails, or does not end in time.
+    pub fn compose_in(&self, directory: &Path, words: &str) -> Result<String> {
+        let mut compose = Command::new("docker-compose");
+        compose.current_dir(directory).arg("--host").arg(self.url());
+        compose.args(words.split_whitespace());
+        command::run(&mut compose, "", COMMAND)?.success(&format!("docker-compose {words}"))
+    }
+
+    /// Whether the daemon has at least this version.
+    ///
+    /// # Errors
+    /// When it does not answer.
+    pub fn is_at_least(&self, version: &[u32]) -> Result<bool> {
+        let own = self.expect(&["version", "--format", "{{.Server.Version}}"])?;
+        let numbers = own.split(['.', '+', '-']);
+        let numbers = numbers.map_while(|part| part.parse::<u32>().ok());
+        Ok(numbers.ge(version.iter().copied()))
+    }
+
     /// Runs a command of Docker's client that must succeed, and returns what it printed.
     ///
     /// # Errors

@@ -8,15 +8,18 @@
 //! docker network rm        DeleteNetwork ► ReleasePool
 //! ```
 //!
-//! A Docker network is only a name and an address pool: all networks of this driver share one layer
-//! 2 segment. `Join` returns no gateway, so Docker provides published ports and external
-//! connectivity through `docker_gwbridge`.
+//! All networks of this driver share one layer 2 segment, and the router keeps the private ones
+//! apart. `Join` returns no gateway, so Docker provides published ports and external connectivity
+//! through `docker_gwbridge`.
 
-use std::net::{IpAddr, Ipv4Addr};
+mod address;
+mod endpoint;
+
+use std::net::Ipv4Addr;
 use std::ops::DerefMut;
 use std::time::Duration;
 
-use ipnet::IpNet;
+use ipnet::{IpNet, Ipv4Net};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use weft_api::{
@@ -24,18 +27,16 @@ use weft_api::{
     StoppedContainer,
 };
 
-use crate::messages::{
-    CreateEndpoint, CreateNetwork, Endpoint, NetworkPool, ReleaseAddress, RequestAddress,
-    RequestPool,
-};
-use crate::pool::{ANY_SUBNET, Pool};
-use crate::sandboxes::Sandboxes;
+use crate::messages::{CreateNetwork, DeleteNetwork, NetworkPool, RequestPool};
+use crate::networks::Network;
+use crate::pool::{ANY_SUBNET, Pool, PoolUse};
+use crate::sandboxes::{Sandboxes, Setup};
+use address::{release_address, request_address};
+use endpoint::{create_endpoint, delete_endpoint, join, leave};
 
 /// The name of the address space of Weft's IPAM driver. The network driver rejects pools from any
 /// other address space.
 const ADDRESS_SPACE: &str = "weft";
-
-const DNS_PORT: u16 = 53;
 
 /// How long a Docker command waits for the router.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(3);
@@ -46,12 +47,22 @@ const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the router may take to allocate an address, in milliseconds.
 const ADDRESS_TIMEOUT_MS: u64 = 10_000;
 
-/// The multicast and broadcast prefixes. Containers get on-link routes for them, so that this
-/// traffic goes to the other containers and not to the default gateway.
-const MULTICAST: [&str; 2] = ["224.0.0.0/4", "255.255.255.255/32"];
+/// Where a container sends through its Weft interface, besides the range, and not to its default
+/// gateway: multicast, broadcast and the router's DNS server.
+pub(crate) const ON_LINK_ROUTES: [Ipv4Net; 3] = [
+    Ipv4Net::new_assert(Ipv4Addr::new(224, 0, 0, 0), 4),
+    Ipv4Net::new_assert(Ipv4Addr::BROADCAST, 32),
+    Ipv4Net::new_assert(DNS_ADDRESS, 32),
+];
 
-/// Docker's `RouteType` for a route without a next hop.
-const ON_LINK: u8 = 1;
+/// What Docker reveals of a container while it joins a network.
+pub(crate) struct Joining {
+    pub(crate) network: Network,
+    /// Whether the container is being connected, and not started.
+    pub(crate) is_running: bool,
+    /// Whether it also has a network that is not Weft's.
+    pub(crate) has_other_driver: bool,
+}
 
 /// A response to Docker, or an error message that Docker shows to the user.
 type Answer = Result<Value, String>;
@@ -73,7 +84,25 @@ pub(crate) trait System {
     /// Returns those of these containers that Docker is starting.
     fn starting(&self, stopped: Vec<StoppedContainer>) -> Vec<StoppedContainer>;
 
-    /// Returns the record of joined endpoints, which all requests share.
+    /// Asks Docker about an endpoint; `None` if it does not answer.
+    fn joining(&self, network: &str, endpoint: &str) -> Option<Joining>;
+
+    /// Whether Docker has given a sandbox an interface in the subnet of `address`; `None` if the
+    /// sandbox does not exist yet.
+    fn has_subnet_of(&self, sandbox: &str, address: IpNet) -> Option<bool>;
+
+    /// Sets up a sandbox that exists.
+    fn set_up(&self, sandbox: &str, setup: &Setup) -> Result<(), String>;
+
+    /// Sets up a sandbox in the background when it appears, as [`Self::sandboxes`] then says.
+    fn await_sandbox(&self, sandbox: &str) -> Result<(), String>;
+
+    fn random(&self) -> u64;
+
+    /// Returns the record of the networks' pools, which all requests share.
+    fn pools(&self) -> impl DerefMut<Target = PoolUse>;
+
+    /// Returns the record of new endpoints, which all requests share.
     fn sandboxes(&self) -> impl DerefMut<Target = Sandboxes>;
 }
 
@@ -108,9 +137,12 @@ pub(crate) fn answer(method: &str, body: &[u8], system: &impl System) -> Option<
         "NetworkDriver.DeleteEndpoint" => {
             parse(body).and_then(|request| delete_endpoint(&request, system))
         }
-        // These methods need no action: the driver keeps no state per network.
+        "NetworkDriver.DeleteNetwork" => parse(body).map(|request: DeleteNetwork| {
+            system.pools().handle_deleted(short(&request.network));
+            json!({})
+        }),
+        // These methods need no action.
         "IpamDriver.ReleasePool"
-        | "NetworkDriver.DeleteNetwork"
         | "NetworkDriver.EndpointOperInfo"
         | "NetworkDriver.DiscoverNew"
         | "NetworkDriver.DiscoverDelete" => Ok(json!({})),
@@ -141,143 +173,28 @@ fn request_pool(request: &RequestPool, system: &impl System) -> Answer {
     let range = docker_host(system, COMMAND_TIMEOUT)?
         .range
         .ok_or("IPAM is disabled on this router (--range none)")?;
-    let pool = Pool::new(&request.subnet, &request.ip_range, range)?;
+    let pool = Pool::new(&request.subnet, &request.ip_range, range, system.random())?;
 
     // Docker reserves a gateway address on each host. Report the subnet's network address as the
     // gateway, so that no usable address is wasted.
-    let data = json!({"com.docker.network.gateway": pool.subnet});
+    let data = json!({"com.docker.network.gateway": pool.subnet()});
     // The host has a route to the range. Without `--subnet`, Docker before version 27 rejects a
     // pool that overlaps a route, and keeps requesting another one. It exempts only 0.0.0.0/0.
     let shown = if request.subnet.is_empty() {
         ANY_SUBNET.to_owned()
     } else {
-        pool.subnet.to_string()
+        pool.subnet().to_string()
     };
     Ok(json!({"PoolID": pool.to_string(), "Pool": shown, "Data": data}))
-}
-
-fn request_address(request: &RequestAddress, system: &impl System) -> Answer {
-    let pool: Pool = request.pool.parse()?;
-    if request.is_for_gateway() {
-        return Err(
-            "remove --gateway: containers on weft reach external networks through Docker's own \
-             bridge, docker_gwbridge"
-                .to_owned(),
-        );
-    }
-
-    // A container's lease is keyed by its MAC address. Other requests, as for `--aux-address`, have
-    // none, and are keyed by the IP address.
-    let id = attachment_id(request.mac().unwrap_or(&request.address));
-    let timeout_ms = ADDRESS_TIMEOUT_MS;
-    let request = if request.address.is_empty() {
-        if let Some(address) = claim_former_address(&id, pool, system)? {
-            return Ok(address_response(address.into(), pool));
-        }
-        Request::IpamAllocate {
-            id,
-            cidr: Some(pool.ip_range.to_string()),
-            timeout_ms,
-        }
-    } else {
-        Request::IpamClaim {
-            id,
-            cidr: request.address.clone(),
-            timeout_ms,
-        }
-    };
-
-    let Response::Addresses(addresses) = system.send(&request, START_TIMEOUT).map_err(message)?
-    else {
-        return Err(unexpected());
-    };
-    let address = addresses
-        .first()
-        .and_then(|address| address.parse::<IpNet>().ok())
-        .ok_or_else(unexpected)?;
-    Ok(address_response(address.addr(), pool))
-}
-
-/// The address gets the prefix length of the subnet, even if it comes from a smaller `--ip-range`.
-fn address_response(address: IpAddr, pool: Pool) -> Value {
-    json!({"Address": format!("{address}/{}", pool.subnet.prefix_len())})
-}
-
-/// Lists the stopped containers that had an address of this pool.
-fn stopped_containers(pool: Pool, system: &impl System) -> Result<Vec<StoppedContainer>, String> {
-    let cidr = pool.ip_range.to_string();
-    match system.send(&Request::IpamStopped { cidr }, START_TIMEOUT) {
-        Ok(Response::Stopped(stopped)) => Ok(stopped),
-        Ok(_) => Err(unexpected()),
-        Err(error) => Err(message(error)),
-    }
-}
-
-/// Claims the address that the starting container had before. Returns `None` for a new container.
-///
-/// Docker does not say for which container it asks. Those that start at the same moment may
-/// therefore swap their addresses, as on Docker's bridge networks. If they differ in namespace
-/// (Compose project) or network, no swap is risked, and the result is `None`.
-fn claim_former_address(
-    id: &str,
-    pool: Pool,
-    system: &impl System,
-) -> Result<Option<Ipv4Addr>, String> {
-    let mut starting = system.starting(stopped_containers(pool, system)?);
-    if starting.len() > 1 {
-        // `System::starting` takes a while. Drop the candidates whose own requests have claimed an
-        // address in the meantime.
-        let waiting = stopped_containers(pool, system)?;
-        starting.retain(|container| waiting.contains(container));
-    }
-    tracing::debug!(
-        id,
-        ?starting,
-        "looked for the container that asks for an address"
-    );
-
-    let are_interchangeable = starting
-        .windows(2)
-        .all(|pair| pair[0].namespace == pair[1].namespace && pair[0].network == pair[1].network);
-    if !are_interchangeable {
-        return Ok(None);
-    }
-
-    starting.sort_by_key(|container| container.address);
-    for StoppedContainer { address, .. } in starting {
-        let claim = Request::IpamClaim {
-            id: id.to_owned(),
-            cidr: address.to_string(),
-            timeout_ms: ADDRESS_TIMEOUT_MS,
-        };
-        match system.send(&claim, START_TIMEOUT) {
-            Ok(_) => return Ok(Some(address)),
-            Err(error) if error.code == ErrorCode::Failed => {
-                tracing::debug!(%error, "a former address is taken")
-            }
-            Err(error) => return Err(message(error)),
-        }
-    }
-    Ok(None)
-}
-
-/// Releases an address whose lease is keyed by the address itself. A container's lease is keyed by
-/// MAC address instead, and has already been released by `DeleteEndpoint`.
-fn release_address(request: &ReleaseAddress, system: &impl System) -> Answer {
-    let request = Request::IpamRelease {
-        id: attachment_id(&request.address),
-        cidr: None,
-    };
-    system.send(&request, COMMAND_TIMEOUT).map_err(message)?;
-    Ok(json!({}))
 }
 
 fn create_network(request: &CreateNetwork) -> Answer {
     let pools = request.pools.as_deref().unwrap_or_default();
     if pools.is_empty() || pools.iter().any(|pool| pool.space != ADDRESS_SPACE) {
         return Err(
-            "add --ipam-driver weft (in a Compose file: ipam: {driver: weft}): Docker's default \
-             IPAM would assign the same addresses on every host"
+            "add --ipam-driver weft (in a Compose file, write `ipam: {driver: weft}` below the \
+             network's `driver: weft`): Docker's default IPAM would assign the same addresses \
+             on every host"
                 .to_owned(),
         );
     }
@@ -300,92 +217,6 @@ fn create_network(request: &CreateNetwork) -> Answer {
     Ok(json!({}))
 }
 
-fn create_endpoint(request: &CreateEndpoint, system: &impl System) -> Answer {
-    let id = attachment_id(&request.interface.mac);
-    let attach = DockerAttach {
-        id: id.clone(),
-        endpoint: short(&request.endpoint).to_owned(),
-        mac: Some(request.interface.mac.clone()),
-        address: Some(request.interface.address.clone()),
-        timeout_ms: ADDRESS_TIMEOUT_MS,
-    };
-    match system.connect(&attach, &host_ifname(&request.endpoint), START_TIMEOUT) {
-        Ok(addresses) => {
-            // Docker already knows the IPv4 address. Report only the IPv6 address, which the router
-            // derives from the IPv4 address if an IPv6 prefix is configured.
-            let ipv6 = addresses
-                .iter()
-                .find(|address| address.addr().is_ipv6())
-                .map(ToString::to_string);
-            Ok(json!({"Interface": {"AddressIPv6": ipv6.unwrap_or_default()}}))
-        }
-        Err(error) => {
-            // `ReleaseAddress` would not find this lease, which is keyed by the MAC address.
-            let undone = detach(&request.endpoint, system);
-            let released = system.send(&Request::IpamRelease { id, cidr: None }, COMMAND_TIMEOUT);
-            if let Err(error) = undone.and(released) {
-                tracing::warn!(
-                    %error,
-                    "cannot release the address of a container that failed to attach"
-                );
-            }
-            Err(message(error))
-        }
-    }
-}
-
-/// Handles `Join`: tells Docker which interface to move into the container, and which on-link
-/// routes to add.
-fn join(request: &Endpoint, system: &impl System) -> Answer {
-    // Docker would fail to bind the port, and say only that it is in use.
-    if request.publishes_everywhere(DNS_PORT) && docker_host(system, START_TIMEOUT)?.has_dns {
-        return Err(format!(
-            "publish port {DNS_PORT} on one address of the host, as in -p \
-             ADDRESS:{DNS_PORT}:{DNS_PORT}/udp: Weft's DNS server has that port on {DNS_ADDRESS}"
-        ));
-    }
-    if !system.sandboxes().join(&request.endpoint, &request.sandbox) {
-        return Err(
-            "a container can join only one Weft network, because all of them share one layer 2 \
-             segment: use one network, and separate its services with `weft policy apply`"
-                .to_owned(),
-        );
-    }
-
-    let dns = format!("{DNS_ADDRESS}/32");
-    let routes: Vec<Value> = MULTICAST
-        .into_iter()
-        .chain([dns.as_str()])
-        .map(|net| json!({"Destination": net, "RouteType": ON_LINK}))
-        .collect();
-    let name = json!({"SrcName": host_ifname(&request.endpoint), "DstPrefix": "eth"});
-    Ok(json!({"InterfaceName": name, "StaticRoutes": routes}))
-}
-
-/// Handles `Leave`. Docker still needs the interface, so only `DeleteEndpoint` removes the veth
-/// pair.
-fn leave(request: &Endpoint, system: &impl System) -> Value {
-    system.sandboxes().leave(&request.endpoint);
-    json!({})
-}
-
-fn delete_endpoint(request: &Endpoint, system: &impl System) -> Answer {
-    system.sandboxes().leave(&request.endpoint); // Docker skips `Leave` after some failures.
-    detach(&request.endpoint, system).map_err(message)?;
-    Ok(json!({}))
-}
-
-/// Removes an endpoint's veth pair and releases its address. If the router is down, `reconcile`
-/// cleans up later.
-fn detach(endpoint: &str, system: &impl System) -> Result<Response, ApiError> {
-    let request = Request::Detach {
-        id: None,
-        netns: netns(endpoint),
-        netns_inode: None,
-    };
-    system.send(&request, COMMAND_TIMEOUT)
-}
-
 fn docker_host(system: &impl System, timeout: Duration) -> Result<DockerHost, String> {
     match system.send(&Request::DockerHost, timeout) {
         Ok(Response::DockerHost(host)) => Ok(host),
@@ -397,7 +228,7 @@ fn docker_host(system: &impl System, timeout: Duration) -> Result<DockerHost, St
 /// Returns the ID under which the router stores an attachment and its address lease. The ID is
 /// based on the MAC address, because Docker passes the endpoint ID to the network driver but not to
 /// the IPAM driver.
-fn attachment_id(mac: &str) -> String {
+pub(crate) fn attachment_id(mac: &str) -> String {
     format!("docker-{mac}")
 }
 
@@ -407,15 +238,9 @@ pub(crate) fn netns(endpoint: &str) -> String {
     format!("{DOCKER_NETNS}{}", short(endpoint))
 }
 
-/// Returns the name of a container's interface before Docker moves it off the host. Linux limits
-/// names to 15 bytes.
-fn host_ifname(endpoint: &str) -> String {
-    format!("wd{}", short(endpoint))
-}
-
 /// The 12-character short form of an ID, as Docker displays it.
-fn short(endpoint: &str) -> &str {
-    endpoint.get(..12).unwrap_or(endpoint)
+pub(crate) fn short(id: &str) -> &str {
+    id.get(..12).unwrap_or(id)
 }
 
 /// Whether the router is down or not ready, so that a later attempt may succeed.

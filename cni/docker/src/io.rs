@@ -1,8 +1,11 @@
 //! Access to the operating system: the Docker, plugin and router sockets, and container interfaces.
 
 pub(crate) mod docker;
+mod further;
+pub(crate) mod heartbeat;
 pub(crate) mod host;
 mod interface;
 pub(crate) mod reconcile;
-pub(crate) mod resolver;
+mod resolver;
+mod sandbox;
 pub(crate) mod server;

@@ -7,13 +7,15 @@ use serde::Deserialize;
 use weft_api::DockerContainer;
 
 use crate::driver::netns;
-use crate::members::Network;
+use crate::networks::Network;
 
 /// An item of Docker's list of containers.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub(crate) struct Listed {
     pub(crate) id: String,
+    #[serde(rename = "ImageID")]
+    pub(crate) image: String,
     names: Option<Vec<String>>,
     state: String,
     host_config: HostConfig,
@@ -52,7 +54,7 @@ impl Listed {
         let is_ours = |name: &str| find(name).is_some_and(|network| network.driver == driver);
         let is_gone = |name: &str| find(name).is_none();
 
-        let is_running = matches!(self.state.as_str(), "running" | "paused");
+        let is_running = self.is_running();
         let (network, netns) = if !is_running {
             // A stopped container matters only if it cannot start, because a network is gone.
             let (name, _) = self.connections().find(|(name, _)| is_gone(name))?;
@@ -79,6 +81,32 @@ impl Listed {
         })
     }
 
+    pub(crate) fn is_running(&self) -> bool {
+        matches!(self.state.as_str(), "running" | "paused")
+    }
+
+    /// The names of the container's networks. Until its first start, one may be an ID.
+    pub(crate) fn network_names(&self) -> impl Iterator<Item = &String> {
+        self.connections().map(|(name, _)| name)
+    }
+
+    /// Returns the container's part of [`Members`](crate::members::Members).
+    pub(crate) fn members(&self) -> impl Iterator<Item = (String, String)> {
+        let connections = self.connections().filter(|_| self.is_running());
+        connections.map(|(_, connection)| (netns(&connection.endpoint), self.id.clone()))
+    }
+
+    /// Whether it runs on a bridge network, and on no network of `driver`.
+    pub(crate) fn is_outsider(&self, networks: &[Network], driver: &str) -> bool {
+        let is_on = |driver: &str| {
+            self.network_names().any(|name| {
+                let mut networks = networks.iter();
+                networks.any(|network| network.name == *name && network.driver == driver)
+            })
+        };
+        self.is_running() && !is_on(driver) && is_on("bridge")
+    }
+
     /// The container's connections, each with the name of its network.
     fn connections(&self) -> impl Iterator<Item = (&String, &Connection)> {
         self.network_settings
@@ -88,7 +116,7 @@ impl Listed {
     }
 
     /// The container's own name. Docker lists it as `/db`, among those of links such as `/web/db`.
-    fn name(&self) -> Option<&str> {
+    pub(crate) fn name(&self) -> Option<&str> {
         let names = self.names.as_ref()?;
         let own = names.iter().min_by_key(|name| name.matches('/').count())?;
         Some(own.trim_start_matches('/'))

@@ -2,11 +2,11 @@
 //!
 //! ```text
 //!            /run/docker/plugins/weft.sock
-//!  dockerd ──► driver ──► router: allocate an address; create a veth pair, one end of which
-//!     │                           dockerd moves into the container
+//!  dockerd ──► driver ──► router: allocate an address; create a veth pair; isolate it
+//!     │           └─────► container: further interfaces; DNS queries go to the router
 //!     │
-//!     └─ Docker API ──► reconcile ──► router: register names and health; remove stale
-//!                                             attachments; heartbeats
+//!     └─ Docker API ──► reconcile ──► router: register names, networks and health; remove
+//!                                             stale attachments; heartbeats
 //! ```
 //!
 //! The plugin saves no state. Docker gives every endpoint (a container's connection to a network)
@@ -15,10 +15,12 @@
 
 mod driver;
 mod health;
+mod inspected;
 mod io;
 mod listed;
 mod members;
 mod messages;
+mod networks;
 mod pool;
 mod sandboxes;
 
@@ -33,8 +35,9 @@ use tokio::sync::watch;
 use weft_program::{flags, log};
 
 use io::docker::Docker;
+use io::heartbeat::{Findings, send_heartbeats};
 use io::host::Host;
-use io::reconcile::{Findings, Reconciler, send_heartbeats};
+use io::reconcile::Reconciler;
 use io::server::Server;
 
 /// Docker network and IPAM driver that attaches containers to the local Weft router

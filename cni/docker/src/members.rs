@@ -1,5 +1,4 @@
-//! Networks and containers as the Docker API describes them, and the attachments that it no longer
-//! lists.
+//! Containers as the Docker API describes them, and the attachments that it no longer lists.
 //!
 //! An attachment is the router's state for one container interface. A container's namespace is the
 //! scope of its DNS names and policies, which comes from its Compose project.
@@ -7,21 +6,21 @@
 mod image;
 mod options;
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use ipnet::Ipv4Net;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use weft_api::{
-    Attachment, ContainerLabels, DNS_ADDRESS, Health, RuntimeNames, network_name,
+    Attachment, ContainerLabels, DNS_ADDRESS, DockerNetwork, Health, RuntimeNames,
     project_namespace, selectable_labels,
 };
 
-use crate::driver::netns;
+use crate::driver::{netns, short};
 use crate::health::{State, Stop};
+use crate::networks::Networks;
 pub(crate) use image::Image;
 pub(crate) use options::Neighbours;
 
@@ -37,103 +36,9 @@ const GONE_AFTER: Duration = Duration::from_secs(1);
 /// it.
 const NEVER_STARTED_AFTER: Duration = Duration::from_secs(60);
 
-/// A network in the Docker API.
-#[derive(Debug, Deserialize)]
-pub(crate) struct Network {
-    #[serde(rename = "Id")]
-    pub(crate) id: String,
-    #[serde(rename = "Name", default)]
-    pub(crate) name: String,
-    #[serde(rename = "Internal", default)]
-    pub(crate) is_internal: bool,
-    #[serde(rename = "Driver", default)]
-    pub(crate) driver: String,
-    /// The network's containers by ID. Only present when a single network is inspected.
-    #[serde(rename = "Containers")]
-    containers: Option<BTreeMap<String, Connected>>,
-    #[serde(rename = "IPAM", default)]
-    ipam: Ipam,
-}
-
-#[derive(Debug, Default, Deserialize)]
-struct Ipam {
-    #[serde(rename = "Config")]
-    pools: Option<Vec<IpamPool>>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct IpamPool {
-    #[serde(rename = "Subnet")]
-    subnet: String,
-    #[serde(rename = "IPRange")]
-    ip_range: String,
-    #[serde(rename = "Gateway")]
-    gateway: String,
-}
-
-impl Network {
-    /// Returns the network's subnet. Without `--subnet`, Docker lists `0.0.0.0/0`, so the gateway
-    /// is used: `driver::request_pool` reports the real subnet there. If Docker shows that without
-    /// a prefix length, the result is a /32.
-    pub(crate) fn subnet(&self) -> Option<Ipv4Net> {
-        let pool = self.ipam.pools.as_ref()?.first()?;
-        let text = if pool.subnet == crate::pool::ANY_SUBNET {
-            &pool.gateway
-        } else {
-            &pool.subnet
-        };
-        match text.parse::<Ipv4Addr>() {
-            Ok(address) => Some(address.into()),
-            Err(_) => text.parse().ok(),
-        }
-    }
-
-    /// Returns the subnets from which the network allocates addresses.
-    pub(crate) fn pools(&self) -> impl Iterator<Item = &String> {
-        let pools = self.ipam.pools.iter().flatten();
-        pools.map(|pool| {
-            if pool.ip_range.is_empty() {
-                &pool.subnet
-            } else {
-                &pool.ip_range
-            }
-        })
-    }
-}
-
-#[derive(Debug, Deserialize)]
-struct Connected {
-    #[serde(rename = "EndpointID")]
-    endpoint: String,
-}
-
-/// The IDs of the containers on all Docker networks, keyed by the placeholder that the router
-/// stores as their namespace path. Containers on other drivers' networks are included, but match no
-/// attachment.
+/// The IDs of the connected containers, by the placeholder that the router stores as the namespace
+/// path of each endpoint.
 pub(crate) type Members = BTreeMap<String, String>;
-
-/// Collects the containers of all the given networks.
-pub(crate) fn members(networks: Vec<Network>) -> Members {
-    let containers = networks
-        .into_iter()
-        .flat_map(|network| network.containers.unwrap_or_default());
-    containers
-        .map(|(container, connected)| (netns(&connected.endpoint), container))
-        .collect()
-}
-
-/// Returns the IDs of the containers that are on a bridge network, and on no network of `driver`.
-pub(crate) fn outsiders(networks: &[Network], driver: &str) -> BTreeSet<String> {
-    let on = |driver: &str| -> BTreeSet<String> {
-        let networks = networks.iter().filter(|network| network.driver == driver);
-        networks
-            .flat_map(|network| network.containers.iter().flat_map(BTreeMap::keys))
-            .cloned()
-            .collect()
-    };
-    &on("bridge") - &on(driver)
-}
 
 /// The attachments whose endpoints Docker does not list, by their `netns`, with the time at which
 /// each becomes stale.
@@ -194,9 +99,11 @@ pub(crate) struct Container {
     /// The ID of the image.
     #[serde(rename = "Image", default)]
     image: String,
-    /// The Compose project label that was dropped because it may come from the image (`image.rs`).
+    /// Present with the containerd image store, since Docker 28.
+    #[serde(rename = "ImageManifestDescriptor")]
+    manifest: Option<image::Descriptor>,
     #[serde(skip)]
-    inherited_project: Option<String>,
+    inherited: image::Inherited,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -215,6 +122,9 @@ struct HostConfig {
 struct Config {
     #[serde(rename = "Labels")]
     labels: Option<ContainerLabels>,
+    /// The name of the image.
+    #[serde(rename = "Image", default)]
+    image: String,
     /// The value of `--hostname`, or else the short container ID.
     #[serde(rename = "Hostname", default)]
     hostname: String,
@@ -246,6 +156,8 @@ struct Binding {
 
 #[derive(Debug, Deserialize)]
 struct Connection {
+    #[serde(rename = "NetworkID", default)]
+    network: String,
     #[serde(rename = "EndpointID")]
     endpoint: String,
     /// The `--network-alias` names, the Compose service name, and the short container ID.
@@ -277,6 +189,10 @@ struct Requested {
 }
 
 impl Container {
+    pub(crate) fn id(&self) -> &str {
+        &self.id
+    }
+
     /// Returns the container's name, host name, short ID and network aliases; `None` until Docker
     /// lists the endpoint. `endpoint` is the placeholder that [`netns`] makes of its ID.
     pub(crate) fn names(&self, endpoint: &str) -> Option<RuntimeNames> {
@@ -310,10 +226,29 @@ impl Container {
         Some(names.confine_except(&[name, short_id, service]))
     }
 
-    /// Returns the name of the network of `endpoint`, a placeholder from `driver::netns`.
-    pub(crate) fn network(&self, endpoint: &str) -> Option<String> {
-        let (network, _) = self.connection(endpoint)?;
-        Some(network_name(network))
+    /// Returns the container's endpoints on Weft's networks, as placeholders from [`netns`]. They
+    /// are in the order in which Docker's resolver searches the networks.
+    pub(crate) fn weft_connections<'a>(
+        &self,
+        networks: &'a Networks,
+    ) -> Vec<(String, &'a DockerNetwork)> {
+        let mut all = Vec::from_iter(&self.settings.networks);
+        all.retain(|(_, connection)| !connection.endpoint.is_empty());
+        // The sort is stable, so the names decide last.
+        all.sort_by_key(|(name, connection)| {
+            let is_internal = networks.internal.contains(*name);
+            (Reverse(connection.gateway_priority), is_internal)
+        });
+        let on_weft = all.into_iter().filter_map(|(_, connection)| {
+            let network = networks.ours.get(short(&connection.network))?;
+            Some((netns(&connection.endpoint), network))
+        });
+        on_weft.collect()
+    }
+
+    /// Whether the container has this endpoint, a placeholder from [`netns`].
+    pub(crate) fn has(&self, endpoint: &str) -> bool {
+        self.connection(endpoint).is_some()
     }
 
     fn connection(&self, endpoint: &str) -> Option<(&String, &Connection)> {
@@ -369,7 +304,7 @@ impl Container {
     }
 
     /// Whether the container was started with the router's DNS server.
-    pub(crate) fn uses_router_dns(&self) -> bool {
+    fn uses_router_dns(&self) -> bool {
         self.host_config
             .dns
             .iter()
@@ -444,16 +379,9 @@ mod tests {
     }
 
     fn two_containers() -> Members {
-        let containers = json!({
-            "c1": {"Name": "shop-web-1", "EndpointID": "e1", "IPv4Address": "10.32.0.1/12"},
-            "c2": {"Name": "shop-db-1", "EndpointID": "e2", "IPv4Address": "10.32.0.2/12"},
-        });
-        let network = json!({"Id": "n1", "Containers": containers});
-        let without = json!({"Id": "n2", "Containers": null});
-        members(vec![
-            serde_json::from_value(network).unwrap(),
-            serde_json::from_value(without).unwrap(),
-        ])
+        let all = [("e1", "c1"), ("e2", "c2")];
+        all.map(|(endpoint, id)| (netns(endpoint), id.to_owned()))
+            .into()
     }
 
     #[test]
@@ -528,7 +456,6 @@ mod tests {
             names.network_only.contains(&"web".into())
                 && !names.network_only.contains(&"shop-web-1".into())
         );
-        assert_eq!(container.network("docker/e1").unwrap(), "shop_default");
     }
 
     #[test]

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 
 /// `IpamDriver.RequestPool`: a network is being created.
 #[derive(Debug, Deserialize)]
@@ -82,6 +83,13 @@ struct NetworkOptions {
     generic: Option<BTreeMap<String, serde_json::Value>>,
 }
 
+/// `NetworkDriver.DeleteNetwork`.
+#[derive(Debug, Deserialize)]
+pub(crate) struct DeleteNetwork {
+    #[serde(rename = "NetworkID")]
+    pub(crate) network: String,
+}
+
 /// An address pool of a network.
 #[derive(Debug, Deserialize)]
 pub(crate) struct NetworkPool {
@@ -102,10 +110,22 @@ impl NetworkPool {
 /// `NetworkDriver.CreateEndpoint`: a container is being connected.
 #[derive(Debug, Deserialize)]
 pub(crate) struct CreateEndpoint {
+    #[serde(rename = "NetworkID", default)]
+    pub(crate) network: String,
     #[serde(rename = "EndpointID")]
     pub(crate) endpoint: String,
     #[serde(rename = "Interface")]
     pub(crate) interface: Interface,
+    #[serde(rename = "Options")]
+    options: Option<BTreeMap<String, IgnoredAny>>,
+}
+
+impl CreateEndpoint {
+    /// Whether the container has DNS servers, from `--dns` or from Docker's configuration.
+    pub(crate) fn has_dns_servers(&self) -> bool {
+        let options = self.options.as_ref();
+        options.is_some_and(|all| all.contains_key("com.docker.network.endpoint.dnsservers"))
+    }
 }
 
 /// The interface that a container will have.
@@ -121,6 +141,8 @@ pub(crate) struct Interface {
 /// `NetworkDriver.Join`, `NetworkDriver.Leave` and `NetworkDriver.DeleteEndpoint`.
 #[derive(Debug, Deserialize)]
 pub(crate) struct Endpoint {
+    #[serde(rename = "NetworkID", default)]
+    pub(crate) network: String,
     #[serde(rename = "EndpointID")]
     pub(crate) endpoint: String,
     /// The path of the container's network namespace. Only `Join` has it.

@@ -92,8 +92,6 @@ fn the_services_of_the_compose_example_reach_each_other_from_two_hosts() -> Resu
                 &label,
                 "--network",
                 "shop_default",
-                "--dns",
-                "169.254.32.53",
             ];
             let ping = [IMAGE, "/bin/ping", "-c", "1", name];
             Ok(dockers[1].docker(&[&run[..], &ping].concat())?.code == 0)
@@ -118,85 +116,6 @@ fn the_services_of_the_compose_example_reach_each_other_from_two_hosts() -> Resu
         dockers
             .iter()
             .try_for_each(|docker| docker.compose(&file, &["down"]).map(drop))
-    })
-}
-
-#[test]
-fn the_converted_example_keeps_its_front_and_back_apart() -> Result<()> {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/docker/front-and-back");
-    let file = dir.join("compose.yaml");
-    scenario(|fabric| {
-        let mut hosts = fabric.hosts(2)?;
-        let dockers = hosts
-            .iter()
-            .map(|host| Docker::start(fabric, host))
-            .collect::<Result<Vec<_>>>()?;
-        mesh(&mut hosts, &[])?;
-        hosts[0].expect(&[
-            "policy",
-            "apply",
-            &dir.join("policy.yaml").to_string_lossy(),
-        ])?;
-        for (docker, services) in dockers.iter().zip([&["proxy", "db"][..], &["app"]]) {
-            docker.wait()?;
-            docker.expect(&["tag", IMAGE, "busybox"])?;
-            docker.compose(&file, &[&["up", "--detach"], services].concat())?;
-        }
-        let reads = |from: &str, to: &str| {
-            let docker = &dockers[usize::from(from == "app")];
-            let script = format!("timeout 2 wget -q -O - http://{to} || true");
-            let page = docker.compose(&file, &["exec", "-T", from, "sh", "-c", &script])?;
-            Ok(page.trim() == to)
-        };
-        for (from, to) in [
-            ("proxy", "app"),
-            ("app", "db"),
-            ("db", "app"),
-            ("app", "proxy"),
-        ] {
-            deadline::until_true(&format!("{from} reads {to}"), SERVICES, || reads(from, to))?;
-        }
-        ensure!(!reads("proxy", "db")? && !reads("db", "proxy")?);
-        let mut fetch = std::process::Command::new("busybox");
-        let url = format!("http://{}:8080", hosts[0].address());
-        fetch.args(["wget", "-Y", "off", "-q", "-O", "-", &url]);
-        let page = hosts[1].netns().execute(&mut fetch, "", SOON)?;
-        ensure!(page.success("a visit")?.trim() == "proxy");
-
-        hosts[0].expect(&["policy", "remove", "--all"])?;
-        deadline::until_true("only the policy kept them apart", SERVICES, || {
-            Ok(reads("proxy", "db")? && reads("db", "proxy")?)
-        })?;
-        dockers
-            .iter()
-            .try_for_each(|docker| docker.compose(&file, &["down", "--timeout", "0"]).map(drop))
-    })
-}
-
-#[test]
-fn an_internal_network_is_a_warning_if_docker_forwards_no_queries_for_it() -> Result<()> {
-    scenario(|fabric| {
-        let mut hosts = fabric.hosts(1)?;
-        let docker = Docker::start(fabric, &hosts[0])?;
-        mesh(&mut hosts, &[])?;
-        docker.wait()?;
-        let version = docker.expect(&["version", "--format", "{{.Server.Version}}"])?;
-        let numbers = version
-            .split(['.', '+'])
-            .map_while(|part| part.parse::<u32>().ok());
-        let create = ["network", "create", "-d", "weft", "--ipam-driver", "weft"];
-        docker.expect(&["network", "create", "--internal", "foreign"])?;
-        docker.expect(&[&create[..], &["--internal", "back"]].concat())?;
-        if numbers.ge([26, 1, 3]) {
-            // The plugin scans within this time.
-            deadline::pause(Duration::from_secs(5));
-            ensure!(find(&hosts[0], Code::DockerDnsLate)?.is_none());
-            return Ok(());
-        }
-        ensure!(wait_problem(&hosts[0], Code::DockerDnsLate)?.subject == "back");
-        docker.expect(&["network", "rm", "back"])?;
-        docker.expect(&[&create[..], &["back"]].concat())?;
-        wait_ended(&hosts[0], Code::DockerDnsLate)
     })
 }
 
@@ -354,6 +273,8 @@ fn doctor_names_a_container_without_dns(host: &Host, docker: &Docker) -> Result<
         "plain",
         "--network",
         "mynet",
+        "--dns",
+        "127.0.0.1",
         IMAGE,
         "/bin/sleep",
         "1000",

@@ -559,7 +559,8 @@ fn no_resolver_forwards_for_an_isolated_or_internal_container() -> Result<()> {
             );
             Ok(())
         };
-        let jail = site.run("jail", "--network net")?;
+        // With a link alias, it keeps Docker's resolver until a policy restricts it.
+        let jail = site.run("jail", "--network net --link other:alias")?;
         site.wait_named("jail")?;
         deadline::until_true("Docker forwards", SOON, || is_answered("jail"))?;
         let names_gap =
@@ -601,7 +602,12 @@ fn no_resolver_forwards_for_an_isolated_or_internal_container() -> Result<()> {
         site.run("bare", "--network back")?;
         stays_inside("inner")?;
         stays_inside("bare")?;
-        ensure!(ask("linked", "sql")?.contains("Address: 10."));
+        deadline::until_true("Docker answers for a link", SOON, || {
+            Ok(ask("linked", "sql")?.contains("Address: 10."))
+        })?;
+        if !site.docker.is_at_least(&[26, 1, 3])? {
+            ensure!(wait_problem(&site.host, Code::DockerDnsLate)?.subject == "back");
+        }
         site.docker("network connect bridge inner")?;
         deadline::until_true("an external network ends the restriction", SOON, || {
             is_answered("inner")

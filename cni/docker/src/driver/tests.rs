@@ -3,7 +3,10 @@
 
 use std::cell::RefCell;
 
+use weft_api::DockerNetwork;
+
 use super::*;
+use crate::sandboxes::Resolver;
 
 /// An endpoint's MAC address and ID, in Docker's format.
 const MAC: &str = "02:42:5d:17:0a:01";
@@ -18,6 +21,10 @@ struct Fake {
     starting: Vec<StoppedContainer>,
     asked: RefCell<Vec<Request>>,
     connected: RefCell<Vec<(DockerAttach, String)>>,
+    /// Docker's network, if it answers.
+    network: Option<Value>,
+    has_other_driver: bool,
+    pools: RefCell<PoolUse>,
     sandboxes: RefCell<Sandboxes>,
 }
 
@@ -33,6 +40,9 @@ impl Fake {
             starting: Vec::new(),
             asked: RefCell::default(),
             connected: RefCell::default(),
+            network: None,
+            has_other_driver: false,
+            pools: RefCell::default(),
             sandboxes: RefCell::default(),
         }
     }
@@ -40,6 +50,16 @@ impl Fake {
     /// Sends a request as Docker does.
     fn docker(&self, method: &str, request: &Value) -> Value {
         answer(method, request.to_string().as_bytes(), self).unwrap()
+    }
+
+    /// Connects an endpoint of the network `n1`, and returns the name that Docker is to move.
+    fn join(&self, id: &str, sandbox: &str, options: Value) -> Value {
+        let mut request = endpoint();
+        request["EndpointID"] = json!(id);
+        request["Options"] = options;
+        self.docker("NetworkDriver.CreateEndpoint", &request);
+        let request = json!({"NetworkID": "n1", "EndpointID": id, "SandboxKey": sandbox});
+        self.docker("NetworkDriver.Join", &request)["InterfaceName"]["SrcName"].take()
     }
 
     /// The requests that the router received since the last call, except those that only read.
@@ -91,6 +111,34 @@ impl System for Fake {
         stopped
     }
 
+    fn joining(&self, _: &str, _: &str) -> Option<Joining> {
+        Some(Joining {
+            network: serde_json::from_value(self.network.clone()?).unwrap(),
+            is_running: false,
+            has_other_driver: self.has_other_driver,
+        })
+    }
+
+    fn has_subnet_of(&self, _: &str, _: IpNet) -> Option<bool> {
+        None
+    }
+
+    fn set_up(&self, sandbox: &str, _: &Setup) -> Result<(), String> {
+        Err(format!("{sandbox} does not exist"))
+    }
+
+    fn await_sandbox(&self, _: &str) -> Result<(), String> {
+        Ok(())
+    }
+
+    fn random(&self) -> u64 {
+        7
+    }
+
+    fn pools(&self) -> impl DerefMut<Target = PoolUse> {
+        self.pools.borrow_mut()
+    }
+
     fn sandboxes(&self) -> impl DerefMut<Target = Sandboxes> {
         self.sandboxes.borrow_mut()
     }
@@ -123,7 +171,7 @@ fn a_container_gets_its_address_and_its_link_under_the_same_id() {
     let options = json!({"com.docker.network.endpoint.macaddress": MAC});
     let pool = made["PoolID"].as_str().unwrap();
     let given = fake.docker("IpamDriver.RequestAddress", &address(pool, "", &options));
-    assert_eq!(given, json!({"Address": "10.32.5.1/24"}));
+    assert_eq!(given, json!({"Address": "10.32.5.1/12"}));
     let id = format!("docker-{MAC}");
     let allocate = Request::IpamAllocate {
         id: id.clone(),
@@ -149,6 +197,7 @@ fn a_container_gets_its_address_and_its_link_under_the_same_id() {
     );
     assert!(name.len() <= 15, "{name}");
 
+    assert!(matches!(fake.asked()[..], [Request::Register { .. }]));
     fake.docker("NetworkDriver.Leave", &json!({"EndpointID": ENDPOINT}));
     assert_eq!(fake.asked(), [], "Docker still needs the interface");
     fake.docker(
@@ -279,30 +328,56 @@ fn a_container_that_cannot_be_connected_leaves_nothing() {
 }
 
 #[test]
-fn a_second_network_is_refused_until_the_container_has_left_the_first() {
+fn docker_gets_only_the_first_interface_of_a_container() {
     let fake = Fake::new();
-    let join = |endpoint: &str, sandbox: &str| {
-        let answer = fake.docker(
-            "NetworkDriver.Join",
-            &json!({"EndpointID": endpoint, "SandboxKey": sandbox}),
-        );
-        answer.get("Err").map(ToString::to_string)
+    assert_eq!(fake.join("front", "web", Value::Null), "wdfront");
+    assert_eq!(fake.join("other", "db", Value::Null), "wdother");
+    assert_eq!(fake.join("back", "web", Value::Null), "");
+    let further = fake.sandboxes().setup("web").unwrap().links;
+    assert!(further.len() == 1 && further[0].endpoint == "back");
+}
+
+#[test]
+fn a_starting_container_keeps_dockers_resolver_if_it_may_need_it() {
+    let resolver = |fake: &Fake| fake.sandboxes().setup("web").unwrap().resolver;
+    let fake = Fake::new();
+    fake.join("internal", "web", Value::Null);
+    assert_eq!(resolver(&fake), Some(Resolver::OnlyRouter));
+    let servers = json!({"com.docker.network.endpoint.dnsservers": ["192.0.2.9"]});
+    fake.join("front", "web", servers);
+    assert_eq!(resolver(&fake), Some(Resolver::Docker));
+
+    let fake = Fake {
+        network: Some(json!({"Id": "n1"})),
+        has_other_driver: true,
+        ..Fake::new()
     };
-    assert_eq!(
-        [
-            join("front", "web"),
-            join("front", "web"),
-            join("other", "db")
-        ],
-        [None, None, None]
-    );
-    assert!(
-        join("back", "web")
-            .unwrap()
-            .contains("only one Weft network")
-    );
-    fake.docker("NetworkDriver.Leave", &json!({"EndpointID": "front"}));
-    assert_eq!(join("back", "web"), None);
+    fake.join("front", "web", Value::Null);
+    assert_eq!(resolver(&fake), None);
+}
+
+#[test]
+fn an_endpoint_is_isolated_before_it_joins_even_if_docker_does_not_answer() {
+    let registered = |fake: &Fake| {
+        fake.join("e1", "web", Value::Null);
+        let Some(Request::Register { registration, .. }) = fake.asked().pop() else {
+            panic!("the router does not learn the network");
+        };
+        (registration.network.unwrap(), registration.is_private)
+    };
+    let mut fake = Fake::new();
+    assert_eq!(registered(&fake), ("n1".to_owned(), true));
+    fake.network = Some(json!({"Id": "n1", "Name": "back"}));
+    assert_eq!(registered(&fake), ("back".to_owned(), true));
+
+    let shared = DockerNetwork {
+        name: "weft".to_owned(),
+        is_private: false,
+        pool: None,
+    };
+    fake.network = None;
+    fake.host.networks.insert("n1".to_owned(), shared);
+    assert_eq!(registered(&fake), ("weft".to_owned(), false));
 }
 
 #[test]
@@ -318,7 +393,7 @@ fn containers_that_start_together_get_no_address_of_another_namespace() {
         "",
         &json!({"com.docker.network.endpoint.macaddress": MAC}),
     );
-    for (namespace, expected) in [("shop", "10.32.5.7/24"), ("blog", "10.32.5.1/24")] {
+    for (namespace, expected) in [("shop", "10.32.5.7/12"), ("blog", "10.32.5.1/12")] {
         let fake = Fake {
             starting: vec![stopped(8, "shop"), stopped(7, namespace)],
             ..Fake::new()

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use axum::body::{Body, BodyDataStream};
 use axum::http::StatusCode;
-use futures_util::future::try_join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use hyper::client::conn::http1::SendRequest;
 use serde::Deserialize;
@@ -16,8 +17,10 @@ use tokio::time::{Instant, timeout};
 use weft_api::StoppedContainer;
 use weft_docker::Response;
 
+use crate::driver::Joining;
 use crate::listed::Listed;
-use crate::members::{Container, Image, Network};
+use crate::members::{Container, Image};
+use crate::networks::Network;
 
 /// Request timeout. Docker blocks inspect requests for a container while it is starting.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -44,24 +47,51 @@ const EVENTS: [&str; 11] = [
     "die",
 ];
 
-/// The version with the fix for moby issue 47822. Distributions have backported its cause.
-const FORWARDS_INTERNAL_QUERIES: [u32; 3] = [26, 1, 3];
-
-/// Docker's configuration file.
+/// Docker's configuration file, and the file with the ID of its process.
 const CONFIG: &str = "/etc/docker/daemon.json";
+const PID_FILE: &str = "/run/docker.pid";
 
-/// Returns the DNS servers that Docker's configuration gives to the containers without `--dns`. Its
-/// API does not say.
+/// Returns the DNS servers that Docker gives to the containers without `--dns`. Its API does not
+/// say, so they come from its configuration file and its command line.
 pub(crate) fn default_dns() -> Vec<String> {
     let text = std::fs::read(CONFIG).unwrap_or_default();
     let config: serde_json::Value = serde_json::from_slice(&text).unwrap_or_default();
-    serde_json::from_value(config["dns"].clone()).unwrap_or_default()
+    let mut servers: Vec<String> =
+        serde_json::from_value(config["dns"].clone()).unwrap_or_default();
+
+    let pid = std::fs::read_to_string(PID_FILE).unwrap_or_default();
+    let command = std::fs::read(format!("/proc/{}/cmdline", pid.trim())).unwrap_or_default();
+    let command = String::from_utf8_lossy(&command);
+    let words = Vec::from_iter(command.split(['\0', '=']));
+    let flags = words.windows(2).filter(|pair| pair[0] == "--dns");
+    servers.extend(flags.map(|pair| pair[1].to_owned()));
+    servers
+}
+
+/// Docker's version.
+#[derive(Clone)]
+pub(crate) struct Version(Vec<u32>);
+
+impl Version {
+    /// Whether Docker is known to forward the DNS queries of internal containers to their servers.
+    /// Distributions have backported the cause of moby issue 47822.
+    pub(crate) fn forwards_internal_queries(&self) -> bool {
+        self.0.iter().ge(&[26, 1, 3])
+    }
+
+    /// Whether a starting container has its network namespace when Docker calls `Join`.
+    pub(crate) fn has_sandbox_at_join(&self) -> bool {
+        self.0.iter().ge(&[28])
+    }
 }
 
 /// A client for Docker's unix socket. Every request opens its own connection.
 #[derive(Clone, Debug)]
 pub(crate) struct Docker {
     socket: PathBuf,
+    /// Whether there is a subscription to its events. A daemon that is starting its containers
+    /// after a reboot accepts connections, but answers nothing.
+    is_serving: Arc<AtomicBool>,
 }
 
 /// A subscription to Docker's events.
@@ -138,7 +168,14 @@ impl Events {
 
 impl Docker {
     pub(crate) fn new(socket: PathBuf) -> Self {
-        Self { socket }
+        Self {
+            socket,
+            is_serving: Arc::default(),
+        }
+    }
+
+    pub(crate) fn set_serving(&self, is_serving: bool) {
+        self.is_serving.store(is_serving, Ordering::Relaxed);
     }
 
     pub(crate) async fn events(&self) -> Result<Events> {
@@ -157,25 +194,50 @@ impl Docker {
         })
     }
 
-    /// Returns all networks with their containers.
+    /// Lists all networks, without their containers.
     pub(crate) async fn networks(&self) -> Result<Vec<Network>> {
-        // The list lacks the containers, so each network is inspected too.
-        let networks: Vec<Network> = self.read("/networks").await?;
-        let paths: Vec<String> = networks
-            .iter()
-            .map(|network| format!("/networks/{}", network.id))
-            .collect();
-        try_join_all(paths.iter().map(|path| self.read(path))).await
+        self.read("/networks").await
     }
 
-    /// Whether Docker is known to forward the DNS queries of internal containers to their servers.
-    pub(crate) async fn forwards_internal_queries(&self) -> Result<bool> {
+    /// Returns a network with its containers; `None` if it has been removed.
+    pub(crate) async fn network(&self, id: &str) -> Result<Option<Network>> {
+        self.find(&format!("/networks/{id}")).await
+    }
+
+    pub(crate) async fn version(&self) -> Result<Version> {
         let answer: serde_json::Value = self.read("/version").await?;
-        let version = answer["Version"].as_str().unwrap_or_default();
-        let numbers = version
-            .split(['.', '+', '-'])
-            .map_while(|part| part.parse::<u32>().ok());
-        Ok(numbers.ge(FORWARDS_INTERNAL_QUERIES))
+        let parts = answer["Version"].as_str().unwrap_or_default();
+        let parts = parts.split(['.', '+', '-']);
+        Ok(Version(parts.map_while(|part| part.parse().ok()).collect()))
+    }
+
+    /// Describes an endpoint's network and container, as far as Docker does while that container is
+    /// locked; `None` if Docker does not answer.
+    pub(crate) async fn joining(&self, network: &str, endpoint: &str) -> Option<Joining> {
+        if !self.is_serving.load(Ordering::Relaxed) {
+            return None;
+        }
+        let network = self.network(network).await.ok()??;
+        let name = network.container_name(endpoint)?;
+        // The filter is `{"name":["^/NAME$"]}`, URL-encoded. A name needs no escaping.
+        let filter = format!("%7B%22name%22%3A%5B%22%5E%2F{name}%24%22%5D%7D");
+        let path = format!("/containers/json?all=1&filters={filter}");
+        let listed: Vec<Listed> = self.read(&path).await.unwrap_or_default();
+        let container = listed.into_iter().find(|one| one.name() == Some(name));
+
+        let mut has_other_driver = false;
+        for other in container.iter().flat_map(Listed::network_names) {
+            if *other != network.name
+                && let Ok(Some(other)) = self.network(other).await
+            {
+                has_other_driver |= other.driver != network.driver;
+            }
+        }
+        Some(Joining {
+            network,
+            is_running: container.is_some_and(|container| container.is_running()),
+            has_other_driver,
+        })
     }
 
     /// Lists all containers, also the stopped ones.
@@ -183,15 +245,9 @@ impl Docker {
         self.read("/containers/json?all=1").await
     }
 
-    /// Inspects a container, and drops its Compose project label if that may be inherited from the
-    /// image (`members/image.rs`).
+    /// Inspects a container. The caller must compare it with its image (`members/image.rs`).
     pub(crate) async fn container(&self, id: &str) -> Result<Container> {
-        let mut container: Container = self.read(&format!("/containers/{id}/json")).await?;
-        if let Some(image) = container.image_to_compare() {
-            let image = self.image(image).await?;
-            container.drop_inherited_project(image.as_ref());
-        }
-        Ok(container)
+        self.read(&format!("/containers/{id}/json")).await
     }
 
     /// Returns those of these containers that Docker is starting.
@@ -232,9 +288,20 @@ impl Docker {
         pending.into_values().cloned().collect()
     }
 
-    /// Returns `None` if the image has been removed.
-    async fn image(&self, id: &str) -> Result<Option<Image>> {
-        match self.read(&format!("/images/{id}/json")).await {
+    /// Returns a container's image; `None` if it has been removed.
+    pub(crate) async fn image(&self, container: &Container) -> Result<Option<Image>> {
+        let path = format!("/images/{}/json", container.image_id());
+        if let Some(image) = self.find(&path).await? {
+            return Ok(Some(image));
+        }
+        // With the containerd image store, even a build without changes replaces the image's ID.
+        let path = format!("/images/{}/json?manifests=1", container.image_name());
+        let rebuilt: Option<Image> = self.find(&path).await.unwrap_or_default();
+        Ok(rebuilt.filter(|image| container.has_manifest_of(image)))
+    }
+
+    async fn find<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>> {
+        match self.read(path).await {
             Err(error) if error.downcast_ref() == Some(&StatusCode::NOT_FOUND) => Ok(None),
             result => result,
         }

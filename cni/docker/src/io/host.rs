@@ -1,5 +1,6 @@
 //! The driver's [`System`] on a real host: calls to the local router, with retries, and to Docker.
 
+use std::hash::{BuildHasher as _, RandomState};
 use std::ops::DerefMut;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -11,8 +12,10 @@ use weft_api::{ApiError, Client, DockerAttach, Request, Response, StoppedContain
 
 use super::docker::Docker;
 use super::interface;
-use crate::driver::{System, is_transient};
-use crate::sandboxes::Sandboxes;
+use super::sandbox::{self, Netns};
+use crate::driver::{Joining, System, is_transient};
+use crate::pool::PoolUse;
+use crate::sandboxes::{Sandboxes, Setup};
 
 /// Interval between retries of a request to the router.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -22,7 +25,10 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 pub(crate) struct Host {
     client: Client,
     docker: Docker,
+    /// The ID of Docker's process, while one of its requests is handled.
+    caller: Option<i32>,
     sandboxes: Arc<Mutex<Sandboxes>>,
+    pools: Arc<Mutex<PoolUse>>,
 }
 
 impl Host {
@@ -30,7 +36,26 @@ impl Host {
         Self {
             client: Client::new(socket),
             docker,
+            caller: None,
             sandboxes: Arc::default(),
+            pools: Arc::default(),
+        }
+    }
+
+    pub(super) fn called_by(self, caller: Option<i32>) -> Self {
+        Self { caller, ..self }
+    }
+
+    /// Sets up the sandbox of a starting container, as soon as its namespace appears.
+    fn set_up_later(&self, key: &str) {
+        let setup = || self.sandboxes().setup(key);
+        let is_wanted = || setup().is_some();
+        let netns = Netns::wait(&sandbox::paths(key, self.caller), is_wanted);
+        if let Some((netns, setup)) = netns.zip(setup())
+            && let Err(error) = netns.apply(&setup)
+        {
+            let error = format!("{error:#}");
+            tracing::warn!(key, error, "cannot set up a starting container; retrying");
         }
     }
 
@@ -91,6 +116,39 @@ impl System for Host {
     fn starting(&self, stopped: Vec<StoppedContainer>) -> Vec<StoppedContainer> {
         // The driver runs on a blocking thread, so this does not stall the runtime.
         tokio::runtime::Handle::current().block_on(self.docker.starting(stopped))
+    }
+
+    fn joining(&self, network: &str, endpoint: &str) -> Option<Joining> {
+        tokio::runtime::Handle::current().block_on(self.docker.joining(network, endpoint))
+    }
+
+    fn has_subnet_of(&self, key: &str, address: IpNet) -> Option<bool> {
+        let netns = Netns::open(&sandbox::paths(key, self.caller))?;
+        netns.has_subnet_of(address).ok()
+    }
+
+    fn set_up(&self, key: &str, setup: &Setup) -> Result<(), String> {
+        let netns = Netns::open(&sandbox::paths(key, self.caller));
+        let netns = netns.ok_or("the container's network namespace is gone")?;
+        netns.apply(setup).map_err(|error| format!("{error:#}"))
+    }
+
+    fn await_sandbox(&self, key: &str) -> Result<(), String> {
+        let host = self.clone();
+        let key = key.to_owned();
+        let builder = thread::Builder::new().name("sandbox".to_owned());
+        let started = builder.spawn(move || host.set_up_later(&key));
+        started
+            .map(drop)
+            .map_err(|error| format!("cannot start a thread: {error}"))
+    }
+
+    fn random(&self) -> u64 {
+        RandomState::new().hash_one(0)
+    }
+
+    fn pools(&self) -> impl DerefMut<Target = PoolUse> {
+        self.pools.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn sandboxes(&self) -> impl DerefMut<Target = Sandboxes> {

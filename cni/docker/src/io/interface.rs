@@ -15,14 +15,15 @@
 //! The router also announces the IP address from the temporary namespace, so that other containers
 //! replace their stale ARP entries.
 
+use std::fmt::Display;
 use std::fs::File;
 use std::os::fd::AsRawFd as _;
-use std::{io, thread};
+use std::thread;
 
 use ipnet::IpNet;
 use nix::net::if_::if_nametoindex;
 use nix::sched::{CloneFlags, unshare};
-use rtnetlink::LinkUnspec;
+use rtnetlink::{Handle, LinkUnspec};
 use weft_api::{ApiError, Client, DockerAttach, Namespace, Request, Response};
 
 /// Attaches a new interface, moves it into the namespace of this process and renames it to `name`.
@@ -53,40 +54,37 @@ fn attach_in_new_namespace(
     host: &File,
     name: &str,
 ) -> Result<Vec<IpNet>, ApiError> {
-    unshare(CloneFlags::CLONE_NEWNET).map_err(|errno| failed(errno.into()))?;
+    unshare(CloneFlags::CLONE_NEWNET).map_err(failed)?;
     let descriptors = Namespace::open("/proc/thread-self/ns/net")?.into_descriptors()?;
     let response = client.call_with(&Request::DockerAttach(attach.clone()), &descriptors)?;
     move_out(host, DockerAttach::INTERFACE, name).map_err(failed)?;
     let Response::Addresses(addresses) = response else {
         return Err(ApiError::failed("unexpected response to an attach request"));
     };
-    let parsed = addresses.iter().map(|address| address.parse());
-    parsed
-        .collect::<Result<_, _>>()
-        .map_err(|error| failed(io::Error::other(error)))
+    let parsed = addresses.iter().map(|address| address.parse::<IpNet>());
+    parsed.collect::<Result<_, _>>().map_err(failed)
 }
 
-fn failed(error: io::Error) -> ApiError {
+fn failed(error: impl Display) -> ApiError {
     ApiError::failed(format!("cannot create an interface for Docker: {error}"))
 }
 
 /// Moves an interface from the namespace of this thread into the host's, and renames it.
-fn move_out(host: &File, from: &str, to: &str) -> io::Result<()> {
+fn move_out(host: &File, from: &str, to: &str) -> anyhow::Result<()> {
     let link = LinkUnspec::new_with_index(if_nametoindex(from)?)
         .name(to)
         .setns_by_fd(host.as_raw_fd());
-    // A netlink socket belongs to the namespace that it is opened in, so this thread opens its own.
+    netlink(async |handle| Ok(handle.link().set(link.build()).execute().await?))
+}
+
+/// Runs `work` with a netlink socket of its own, which belongs to the namespace of this thread.
+pub(super) fn netlink(work: impl AsyncFnOnce(Handle) -> anyhow::Result<()>) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_io()
         .build()?;
     runtime.block_on(async {
         let (connection, handle, _) = rtnetlink::new_connection()?;
         tokio::spawn(connection);
-        handle
-            .link()
-            .set(link.build())
-            .execute()
-            .await
-            .map_err(io::Error::other)
+        work(handle).await
     })
 }

@@ -1,6 +1,6 @@
-//! Reconciles the router's attachments with the Docker API. It registers the names and the health
-//! of containers, which Docker does not pass to network drivers, and removes the attachments of
-//! containers that exited while this plugin or the router was down. What it finds goes into the
+//! Reconciles the router's attachments with the Docker API. It registers the names, networks and
+//! health of containers, which Docker does not pass to network drivers, and removes the attachments
+//! of containers that exited while this plugin or the router was down. What it finds goes into the
 //! plugin's heartbeats.
 //!
 //! A scan is one full comparison of Docker with the router. Events are read concurrently, because a
@@ -13,22 +13,23 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
+use std::rc::Rc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
-use futures_util::future::{join, join_all};
-use ipnet::IpNet;
+use anyhow::{Result, bail, ensure};
+use futures_util::future::{join, join_all, try_join_all};
 use tokio::sync::{Mutex, Notify, watch};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
-use weft_api::{
-    ApiError, Attachment, DockerHeartbeat, Health, Registration, Request, Response, RuntimeNames,
-};
+use tokio::time::{Instant, sleep, timeout_at};
+use weft_api::{ApiError, Attachment, DockerHeartbeat, DockerHost, Request, Response, split_name};
 
-use super::docker::{Docker, Event, default_dns};
+use super::docker::{Docker, Event, Version, default_dns};
+use super::heartbeat::Findings;
 use super::host::Host;
-use super::resolver::{Redirects, Resolver};
+use crate::driver::{System as _, short};
+use crate::inspected::{HostDns, Inspected};
 use crate::listed::Listed;
-use crate::members::{Container, Members, Neighbours, Network, Unlisted, members, outsiders};
+use crate::members::{Container, Image, Members, Neighbours, Unlisted};
+use crate::networks::{Network, Networks};
 
 /// Retry interval while Docker or the router is down.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -41,73 +42,29 @@ const REPORT_AFTER: Duration = Duration::from_secs(10);
 /// when Docker has been uninstalled.
 const FORGET_AFTER: Duration = Duration::from_secs(60);
 
-/// The result of the last scan.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Findings {
-    heartbeat: DockerHeartbeat,
-    /// The containers whose DNS queries may have to be redirected.
-    resolvers: Vec<Resolver>,
+/// What a scan has read before it looks at single containers.
+struct Scan<'a> {
+    router: &'a DockerHost,
+    /// By their `netns`.
+    attachments: BTreeMap<&'a str, &'a Attachment>,
+    networks: Networks,
 }
 
-/// Sends the router the latest `findings`, at regular intervals and when they change, and redirects
-/// the DNS queries of the containers that its response names. Never returns.
-pub(crate) async fn send_heartbeats(host: &Host, mut findings: watch::Receiver<Findings>) {
-    let mut redirects = Redirects::default();
-    loop {
-        let Findings {
-            mut heartbeat,
-            resolvers,
-        } = findings.borrow_and_update().clone();
-        let on_host = resolvers.iter().filter(|entry| entry.asks_host);
-        heartbeat.with_host_resolver = on_host.map(|entry| entry.id.clone()).collect();
-        match host.call(Request::DockerHeartbeat(heartbeat)).await {
-            Ok(Response::RestrictedDns(ids)) => redirects.update(&resolvers, &ids),
-            Ok(_) => redirects.update(&resolvers, &BTreeSet::new()),
-            Err(error) => tracing::debug!(%error, "cannot send a heartbeat to the router"),
-        }
-        // A change and a timeout are both reasons to send.
-        let _ = timeout(DockerHeartbeat::INTERVAL, findings.changed()).await;
+impl Scan<'_> {
+    /// Returns the namespace that the router has for a container, or had when that stopped. Its
+    /// short ID is one of its names.
+    fn namespace_of(&self, id: &str) -> Option<&str> {
+        let names = self.attachments.values().flat_map(|one| &one.names);
+        let running = names.map(|full| split_name(full));
+        let stopped = self.router.stopped.iter();
+        let stopped = stopped.map(|one| (one.id.as_str(), one.namespace.as_deref()));
+        running.chain(stopped).find(|(name, _)| *name == id)?.1
     }
 }
 
-/// A container that Docker has described.
-struct Inspected {
-    /// The id of its attachment.
-    id: String,
-    /// Docker's ID.
-    container_id: String,
-    container: Container,
-    names: RuntimeNames,
-    network: Option<String>,
-    /// Whether all its networks are internal.
-    is_internal: bool,
-    /// Whether moby issue 47822 may disable DNS forwarding for it.
-    may_lack_forwarding: bool,
-    /// When Docker last sent it a stop signal.
-    stopping_since: Option<Instant>,
-    /// What the router was last sent.
-    sent: Option<Registration>,
-}
-
-impl Inspected {
-    fn registration(&self) -> Registration {
-        let is_stopping = self
-            .stopping_since
-            .is_some_and(|since| since.elapsed() < self.container.stop().limit());
-        let health = if is_stopping {
-            Health::Stopping
-        } else {
-            self.container.health()
-        };
-        Registration {
-            aliases: self.names.aliases.clone(),
-            network: self.network.clone(),
-            network_only: self.names.network_only.clone(),
-            health,
-            is_internal: self.is_internal,
-            ..Registration::default()
-        }
-    }
+fn by_netns(attachments: &[Attachment]) -> BTreeMap<&str, &Attachment> {
+    let all = attachments.iter();
+    all.map(|one| (one.netns.as_str(), one)).collect()
 }
 
 /// Keeps the router's attachments in sync with Docker.
@@ -117,17 +74,19 @@ pub(crate) struct Reconciler {
     /// The name by which Docker knows this plugin.
     driver: String,
     findings: watch::Sender<Findings>,
-    /// The containers by the `netns` of their attachments, which is new at each start. The lock is
-    /// held while the router is called, so that registrations arrive in order, but never during a
-    /// call to Docker, which can block for seconds.
+    /// The containers by their IDs. The lock is held while the router is called, so that
+    /// registrations arrive in order, but never during a call to Docker, which can block for
+    /// seconds.
     inspected: Mutex<BTreeMap<String, Inspected>>,
     /// The containers on no Weft network, by their IDs. Each is inspected once, to warn if it seems
     /// meant for Weft (`Container::left_out`).
     outsiders: RefCell<BTreeMap<String, Container>>,
     /// The IDs of the containers that have had no event since they were inspected.
     unchanged: RefCell<BTreeSet<String>>,
-    /// The names of the internal networks.
-    internal: RefCell<BTreeSet<String>>,
+    /// The images of the containers by their IDs. They stay known if Docker removes them.
+    images: RefCell<BTreeMap<String, Rc<Image>>>,
+    /// Docker's version, until it may have restarted.
+    version: RefCell<Option<Version>>,
     needs_scan: Notify,
 }
 
@@ -146,7 +105,8 @@ impl Reconciler {
             inspected: Mutex::default(),
             outsiders: RefCell::default(),
             unchanged: RefCell::default(),
-            internal: RefCell::default(),
+            images: RefCell::default(),
+            version: RefCell::default(),
             needs_scan: Notify::new(),
         }
     }
@@ -159,6 +119,7 @@ impl Reconciler {
     async fn keep_listening(&self) {
         loop {
             let Err(error) = self.listen().await;
+            self.docker.set_serving(false);
             tracing::debug!(
                 error = format!("{error:#}"),
                 "cannot follow Docker's events; retrying"
@@ -169,12 +130,14 @@ impl Reconciler {
     }
 
     fn rescan_all(&self) {
+        self.version.take();
         self.unchanged.borrow_mut().clear();
         self.needs_scan.notify_one();
     }
 
     async fn listen(&self) -> Result<Infallible> {
         let mut events = self.docker.events().await?;
+        self.docker.set_serving(true);
         // Events from before the subscription are lost.
         self.rescan_all();
         loop {
@@ -190,16 +153,16 @@ impl Reconciler {
     async fn note_stop(&self, event: &Event) {
         let Some(signal) = event.signal() else { return };
         let mut inspected = self.inspected.lock().await;
-        let found = inspected
-            .values_mut()
-            .find(|entry| entry.container_id == event.subject());
-        let Some(entry) = found else { return };
+        let Some(entry) = inspected.get_mut(event.subject()) else {
+            return;
+        };
         if !entry.container.stop().is_requested_by(signal) {
             return;
         }
-        entry.stopping_since = Some(Instant::now());
-        if let Err(error) = self.send_registration(entry).await {
-            tracing::debug!(id = entry.id, %error, "cannot report that a container is stopping");
+        entry.stopping_since = Some(Instant::now().into_std());
+        if let Err(error) = self.send_requests(entry).await {
+            let id = event.subject();
+            tracing::debug!(id, %error, "cannot report that a container is stopping");
         }
     }
 
@@ -253,35 +216,31 @@ impl Reconciler {
         // Ask the router first: a container that has a name by then is one that Docker has already
         // listed. If the lists below lack it, it has exited, and is not still starting. `Unlisted`
         // relies on that.
-        let answers = (
-            self.host.call(Request::DockerAttachments).await?,
-            self.host.call(Request::DockerHost).await?,
-        );
-        let (Response::Attachments(attachments), Response::DockerHost(router)) = answers else {
+        let attachments = self.attachments().await?;
+        let Response::DockerHost(router) = self.host.call(Request::DockerHost).await? else {
             bail!(ApiError::failed("unexpected response of the router"));
         };
         let networks = self.docker.networks().await?;
         let listed = self.docker.containers().await?;
+        let scan = Scan {
+            router: &router,
+            attachments: by_netns(&attachments),
+            networks: Networks::new(&networks, &self.driver, &router),
+        };
+        let members = self.members(&listed, &scan).await?;
 
-        let mut heartbeat = self.network_findings(&networks, &listed);
-        let internal = networks.iter().filter(|network| network.is_internal);
-        *self.internal.borrow_mut() = internal.map(|network| network.name.clone()).collect();
-        let ours = &heartbeat.networks & &*self.internal.borrow();
-        if !ours.is_empty() && !self.docker.forwards_internal_queries().await? {
-            heartbeat.without_forwarding = ours;
-        }
-        let outsiders = outsiders(&networks, &self.driver);
-        let members = members(networks);
+        let is_complete = self.register_all(&members, &scan).await;
+        let outsiders = listed
+            .iter()
+            .filter(|one| one.is_outsider(&networks, &self.driver));
+        self.inspect_outsiders(outsiders.map(|one| &one.id).collect(), &scan)
+            .await;
+        let in_use = BTreeSet::from_iter(listed.iter().map(|one| &one.image));
+        self.images.borrow_mut().retain(|id, _| in_use.contains(id));
 
-        let is_complete = self.register_all(&attachments, &members).await;
-        self.inspect_outsiders(&outsiders).await;
-
-        self.add_container_findings(&mut heartbeat).await;
-        let resolvers = self.resolvers(&attachments, router.has_dns).await;
-        self.findings.send_replace(Findings {
-            heartbeat,
-            resolvers,
-        });
+        let heartbeat = self.network_findings(&networks, &listed, &scan);
+        let findings = self.container_findings(heartbeat, &scan).await?;
+        self.findings.send_replace(findings);
 
         for netns in unlisted.update(&attachments, &members, Instant::now().into_std()) {
             tracing::info!(
@@ -302,15 +261,45 @@ impl Reconciler {
         })
     }
 
+    async fn attachments(&self) -> Result<Vec<Attachment>> {
+        let Response::Attachments(all) = self.host.call(Request::DockerAttachments).await? else {
+            bail!(ApiError::failed("unexpected response of the router"));
+        };
+        Ok(all)
+    }
+
+    /// Finds the container of each attachment. Docker's list lacks the endpoints of a container
+    /// that is starting, so the networks of the remaining attachments are inspected.
+    async fn members(&self, listed: &[Listed], scan: &Scan<'_>) -> Result<Members> {
+        let mut members: Members = listed.iter().flat_map(Listed::members).collect();
+        let mut to_inspect = BTreeSet::new();
+        let attachments = scan.attachments.values();
+        for attachment in attachments.filter(|one| !members.contains_key(&one.netns)) {
+            let all = scan.networks.ours.iter();
+            let mut own = Vec::from_iter(
+                all.clone()
+                    .filter(|(_, network)| attachment.network.as_ref() == Some(&network.name)),
+            );
+            // An endpoint that has not joined yet has no network, and causes an event when it does.
+            if own.is_empty() && (attachment.network.is_some() || !attachment.names.is_empty()) {
+                own.extend(all);
+            }
+            to_inspect.extend(own.into_iter().map(|(id, _)| id));
+        }
+        let inspected = try_join_all(to_inspect.iter().map(|id| self.docker.network(id))).await?;
+        members.extend(inspected.iter().flatten().flat_map(Network::members));
+        members.retain(|netns, _| scan.attachments.contains_key(netns.as_str()));
+        Ok(members)
+    }
+
     /// Inspects those of these containers that are new, and forgets all others. The next scan
     /// repeats a failed inspection.
-    async fn inspect_outsiders(&self, ids: &BTreeSet<String>) {
+    async fn inspect_outsiders(&self, ids: BTreeSet<&String>, scan: &Scan<'_>) {
         self.outsiders.borrow_mut().retain(|id, _| ids.contains(id));
         let new = ids
-            .iter()
+            .into_iter()
             .filter(|id| !self.outsiders.borrow().contains_key(*id));
-        let attempts =
-            new.map(async |id| Some((id.clone(), self.docker.container(id).await.ok()?)));
+        let attempts = new.map(async |id| Some((id.clone(), self.inspect(id, scan).await.ok()?)));
         let inspected = join_all(attempts).await;
         self.outsiders
             .borrow_mut()
@@ -318,14 +307,27 @@ impl Reconciler {
     }
 
     /// Starts a heartbeat with Weft's networks, and the containers that belong on them.
-    fn network_findings(&self, networks: &[Network], listed: &[Listed]) -> DockerHeartbeat {
+    fn network_findings(
+        &self,
+        networks: &[Network],
+        listed: &[Listed],
+        scan: &Scan<'_>,
+    ) -> DockerHeartbeat {
         let ours = || {
             networks
                 .iter()
                 .filter(|network| network.driver == self.driver)
         };
+        let mut saved = scan.networks.ours.clone();
+        for (id, network) in &mut saved {
+            if let Some(pool) = self.host.pools().of(id) {
+                network.pool = Some(pool.to_string());
+            }
+        }
         DockerHeartbeat {
             has_networks: Some(ours().next().is_some()),
+            // Without a range, nothing says which networks are private.
+            saved_networks: scan.router.range.map(|_| saved),
             networks: ours().map(|network| network.name.clone()).collect(),
             pools: ours().flat_map(Network::pools).cloned().collect(),
             subnets: ours()
@@ -340,199 +342,136 @@ impl Reconciler {
     }
 
     /// Adds what the inspection of each container has shown.
-    async fn add_container_findings(&self, heartbeat: &mut DockerHeartbeat) {
-        let inspected = self.inspected.lock().await;
-        let containers = inspected.values().map(|entry| &entry.container).collect();
-        let internal_networks = self.internal.borrow();
-        let neighbours = Neighbours {
-            containers,
-            internal_networks: &internal_networks,
+    async fn container_findings(
+        &self,
+        mut heartbeat: DockerHeartbeat,
+        scan: &Scan<'_>,
+    ) -> Result<Findings> {
+        let known = self.version.borrow().clone();
+        let version = match known {
+            Some(version) => version,
+            None => self.docker.version().await?,
         };
+        let dns = HostDns {
+            default_servers: default_dns(),
+            has_server: scan.router.has_dns,
+            forwards_internal: version.forwards_internal_queries(),
+            redirects_in_time: version.has_sandbox_at_join(),
+        };
+        self.version.replace(Some(version));
 
-        for (netns, entry) in &*inspected {
-            let Inspected { id, container, .. } = entry;
-            if container.has_static_address(netns) {
-                heartbeat.with_static_address.insert(id.clone());
-            }
-            if !container.uses_router_dns() {
-                heartbeat.without_dns.insert(id.clone());
-            }
-            if !entry.names.unusable.is_empty() {
-                let names = entry.names.unusable.clone();
-                heartbeat.unusable_names.insert(id.clone(), names);
-            }
-            let paths = container.netns_paths();
-            heartbeat.namespaces.insert(id.clone(), paths.into());
-            let ports = container.published_ports();
-            if !ports.is_empty() {
-                heartbeat.ports.insert(id.clone(), ports);
-            }
-            let ignored = container.ignored_options(netns, &neighbours);
-            if !ignored.is_empty() {
-                heartbeat.ignored_options.insert(id.clone(), ignored);
-            }
-        }
-
+        let inspected = self.inspected.lock().await;
+        let neighbours = Neighbours {
+            containers: inspected.values().map(|entry| &entry.container).collect(),
+            networks: &scan.networks,
+        };
+        let report = |entry: &Inspected| entry.report(&neighbours, &dns, &mut heartbeat);
+        let sandboxes = inspected.values().filter_map(report).collect();
         for container in self.outsiders.borrow().values() {
             if let Some((name, ignored)) = container.left_out(&heartbeat.networks) {
                 heartbeat.ignored_options.insert(name, vec![ignored]);
             }
         }
-    }
-
-    /// Lists the containers whose DNS queries may have to be redirected.
-    async fn resolvers(&self, attachments: &[Attachment], has_dns: bool) -> Vec<Resolver> {
-        let defaults = default_dns();
-        let inspected = self.inspected.lock().await;
-        let neighbours = Neighbours {
-            containers: inspected.values().map(|entry| &entry.container).collect(),
-            internal_networks: &self.internal.borrow(),
-        };
-        let resolver = |attachment: &Attachment| {
-            let entry = inspected.get(&attachment.netns)?;
-            let servers = entry.container.dns_servers(&defaults);
-            let asks_host = servers.is_empty();
-            let needs_workaround = entry.may_lack_forwarding
-                && has_dns
-                && servers == [weft_api::DNS_ADDRESS.to_string()]
-                && !entry.container.needs_dockers_names(&neighbours);
-            if !asks_host && !needs_workaround {
-                return None;
-            }
-            let IpNet::V4(address) = attachment.addresses.first()? else {
-                return None;
-            };
-            Some(Resolver {
-                id: entry.id.clone(),
-                endpoint: attachment.netns.clone(),
-                address: address.addr(),
-                namespaces: entry.container.netns_paths(),
-                asks_host,
-                is_internal: entry.is_internal,
-            })
-        };
-        attachments.iter().filter_map(resolver).collect()
+        Ok(Findings {
+            heartbeat,
+            sandboxes,
+        })
     }
 
     /// Registers all containers. Returns whether that has succeeded; it can fail while a container
     /// starts or stops.
-    async fn register_all(&self, attachments: &[Attachment], members: &Members) -> bool {
-        self.inspected
-            .lock()
-            .await
-            .retain(|netns, _| members.contains_key(netns));
-        self.unchanged
-            .borrow_mut()
-            .retain(|id| members.values().any(|member| member == id));
+    async fn register_all(&self, members: &Members, scan: &Scan<'_>) -> bool {
+        let mut containers = BTreeMap::<&String, Vec<&String>>::new();
+        for (netns, id) in members {
+            containers.entry(id).or_default().push(netns);
+        }
+        let is_member = |id: &String| containers.contains_key(id);
+        self.inspected.lock().await.retain(|id, _| is_member(id));
+        self.unchanged.borrow_mut().retain(is_member);
 
         // The attempts run concurrently, because Docker blocks the inspection of a starting
         // container.
-        let mut attempts = Vec::new();
-        for attachment in attachments {
-            if let Some(container_id) = members.get(&attachment.netns) {
-                attempts.push(self.try_register(attachment, container_id));
-            }
-        }
+        let attempts = containers.iter().map(async |(id, endpoints)| {
+            let Err(error) = self.register(id, endpoints, scan).await else {
+                return true;
+            };
+            let error = format!("{error:#}");
+            tracing::debug!(id, error, "cannot register a container yet");
+            self.unchanged.borrow_mut().remove(*id);
+            false
+        });
         let results = join_all(attempts).await;
         results.into_iter().all(|succeeded| succeeded)
     }
 
-    /// Returns whether the container is registered. If not, the next scan inspects it again.
-    async fn try_register(&self, attachment: &Attachment, container_id: &str) -> bool {
-        let Err(error) = self.register(attachment, container_id).await else {
-            return true;
-        };
-        tracing::debug!(
-            id = attachment.id,
-            error = format!("{error:#}"),
-            "cannot register a container yet"
-        );
-        self.unchanged.borrow_mut().remove(container_id);
-        false
-    }
-
-    /// Sends the router what it lacks about a container. The health goes first, because VIPs and
-    /// DNS find a container by its names, and would otherwise use one that is not ready.
-    async fn register(&self, attachment: &Attachment, container_id: &str) -> Result<()> {
+    /// Sends the router what it lacks about a container, which has at least these `endpoints`.
+    async fn register(&self, id: &str, endpoints: &[&String], scan: &Scan<'_>) -> Result<()> {
+        let has_all = |container: &Container| endpoints.iter().all(|one| container.has(one));
         // The ID enters `unchanged` before the inspection, so that an event in the meantime removes
         // it again.
-        let has_changed = self.unchanged.borrow_mut().insert(container_id.to_owned());
-        let is_new = !self.inspected.lock().await.contains_key(&attachment.netns);
-        if has_changed || is_new {
-            self.inspect(attachment, container_id).await?;
+        let has_changed = self.unchanged.borrow_mut().insert(id.to_owned());
+        let is_known = {
+            let inspected = self.inspected.lock().await;
+            inspected
+                .get(id)
+                .is_some_and(|entry| has_all(&entry.container))
+        };
+        let mut fresh = None;
+        let mut later = None;
+        if has_changed || !is_known {
+            let container = self.inspect(id, scan).await?;
+            // While the inspection was blocked, the container may have joined further networks.
+            if container.weft_connections(&scan.networks).len() > endpoints.len() {
+                later = Some(self.attachments().await?);
+            }
+            fresh = Some(container);
         }
 
         let mut inspected = self.inspected.lock().await;
-        let entry = inspected
-            .get_mut(&attachment.netns)
-            .context("the container is not inspected")?;
-        let registration = entry.registration();
-        let router_differs =
-            attachment.health != registration.health || attachment.network != registration.network;
-        if router_differs || entry.sent != Some(registration) {
-            self.send_registration(entry).await?;
+        if let Some(container) = fresh {
+            match inspected.get_mut(id) {
+                Some(entry) => entry.refresh(container),
+                None => drop(inspected.insert(id.to_owned(), Inspected::new(container))),
+            }
         }
-
-        let expected = weft_api::best_name_first(&entry.names.full);
-        if attachment.names.iter().ne(&expected) {
-            let names = Vec::from_iter(entry.names.full.clone());
-            let (labels, not_selectable) = entry.container.labels();
-            let request = Request::SetNames {
-                id: attachment.id.clone(),
-                names: names.clone(),
-                labels,
-                image_labels: [].into(),
-            };
-            self.host.call(request).await?;
-            tracing::info!(
-                id = attachment.id,
-                ?names,
-                ?not_selectable,
-                "registered container names and labels"
-            );
-        }
+        let Some(entry) = inspected.get_mut(id) else {
+            bail!("the container is not inspected");
+        };
+        let later = later.as_deref().map(by_netns);
+        let attachments = later.as_ref().unwrap_or(&scan.attachments);
+        entry.handle_scan(attachments, &scan.networks, Instant::now().into_std());
+        self.send_requests(entry).await?;
+        ensure!(
+            has_all(&entry.container),
+            "Docker does not list an endpoint"
+        );
         Ok(())
     }
 
-    async fn inspect(&self, attachment: &Attachment, container_id: &str) -> Result<()> {
-        let container = self.docker.container(container_id).await?;
-        let names = container
-            .names(&attachment.netns)
-            .context("Docker does not list the endpoint yet")?;
-        let is_internal = container.is_only_on(&self.internal.borrow());
-        let may_lack_forwarding = is_internal && !self.docker.forwards_internal_queries().await?;
-        let mut inspected = self.inspected.lock().await;
-        let (stopping_since, sent) = match inspected.remove(&attachment.netns) {
-            Some(before) => (before.stopping_since, before.sent),
-            // Only the router remembers a stop that began before this process did.
-            None if attachment.health == Health::Stopping => (Some(Instant::now()), None),
-            None => (None, None),
-        };
-        let container_id = container_id.to_owned();
-        let network = container.network(&attachment.netns);
-        let entry = Inspected {
-            id: attachment.id.clone(),
-            container_id,
-            container,
-            names,
-            network,
-            is_internal,
-            may_lack_forwarding,
-            stopping_since,
-            sent,
-        };
-        inspected.insert(attachment.netns.clone(), entry);
-        Ok(())
+    async fn inspect(&self, id: &str, scan: &Scan<'_>) -> Result<Container> {
+        let mut container = self.docker.container(id).await?;
+        let mut image = self.images.borrow().get(container.image_id()).cloned();
+        if image.is_none() {
+            image = self.docker.image(&container).await?.map(Rc::new);
+            let known = image
+                .clone()
+                .map(|image| (container.image_id().to_owned(), image));
+            self.images.borrow_mut().extend(known);
+        }
+        container.compare_with(image.as_deref(), scan.namespace_of(short(id)));
+        Ok(container)
     }
 
-    async fn send_registration(&self, entry: &mut Inspected) -> Result<(), ApiError> {
-        let registration = entry.registration();
-        let register = Request::Register {
-            id: entry.id.clone(),
-            registration: registration.clone(),
-        };
-        self.host.call(register).await?;
-        entry.sent = Some(registration);
+    async fn send_requests(&self, entry: &mut Inspected) -> Result<(), ApiError> {
+        let mut requests = entry.requests(Instant::now().into_std());
+        // The container goes on once its first interface is open, so the others are named before.
+        requests.sort_by_key(|request| {
+            matches!(request, Request::SetNames { id, .. } if self.host.sandboxes().is_first(id))
+        });
+        for request in requests {
+            self.host.call(request.clone()).await?;
+            entry.handle_accepted(&request);
+        }
         Ok(())
     }
 }

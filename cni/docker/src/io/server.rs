@@ -6,10 +6,12 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use axum::body::Bytes;
-use axum::extract::{Path as UrlPath, State};
+use axum::extract::connect_info::Connected;
+use axum::extract::{ConnectInfo, Path as UrlPath, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::post;
+use axum::serve::IncomingStream;
 use axum::{Json, Router};
 use tokio::net::UnixListener;
 
@@ -60,12 +62,29 @@ impl Server {
         let router = Router::new()
             .route("/{method}", post(call))
             .with_state(host);
-        Ok(axum::serve(self.listener, router).await?)
+        let service = router.into_make_service_with_connect_info::<Caller>();
+        Ok(axum::serve(self.listener, service).await?)
+    }
+}
+
+/// The ID of the process that has connected.
+#[derive(Clone, Copy, Debug)]
+struct Caller(Option<i32>);
+
+impl Connected<IncomingStream<'_, UnixListener>> for Caller {
+    fn connect_info(stream: IncomingStream<'_, UnixListener>) -> Self {
+        Self(stream.io().peer_cred().ok().and_then(|peer| peer.pid()))
     }
 }
 
 /// Handles one request on a blocking thread, because it may wait for the router.
-async fn call(State(host): State<Host>, UrlPath(method): UrlPath<String>, body: Bytes) -> Response {
+async fn call(
+    State(host): State<Host>,
+    ConnectInfo(Caller(pid)): ConnectInfo<Caller>,
+    UrlPath(method): UrlPath<String>,
+    body: Bytes,
+) -> Response {
+    let host = host.called_by(pid);
     let name = method.clone();
     let answered = tokio::task::spawn_blocking(move || driver::answer(&method, &body, &host)).await;
     tracing::debug!(method = name, ?answered, "handled a Docker request");

@@ -9,6 +9,8 @@ use std::collections::BTreeSet;
 use weft_api::{DNS_ADDRESS, IgnoredOption};
 
 use super::{Connection, Container, PROJECT, SERVICE};
+use crate::driver::short;
+use crate::networks::Networks;
 
 /// The label in which Compose numbers the containers of a service.
 const NUMBER: &str = "com.docker.compose.container-number";
@@ -18,8 +20,7 @@ const SYSCTLS: &str = "com.docker.network.endpoint.sysctls";
 /// The other containers and the networks of this host.
 pub(crate) struct Neighbours<'a> {
     pub(crate) containers: Vec<&'a Container>,
-    /// The names of the networks that were created with `--internal`.
-    pub(crate) internal_networks: &'a BTreeSet<String>,
+    pub(crate) networks: &'a Networks,
 }
 
 impl Neighbours<'_> {
@@ -54,11 +55,16 @@ impl Container {
         found.into_iter().flatten().collect()
     }
 
-    /// Whether a second network or a link gives the container names that only Docker knows.
+    /// Whether a network of another driver or a link gives the container names that only Docker
+    /// knows.
     pub(crate) fn needs_dockers_names(&self, neighbours: &Neighbours<'_>) -> bool {
-        let networks = &self.settings.networks;
-        let has_link = |connection| self.link(connection, neighbours).is_some();
-        networks.len() > 1 || networks.values().any(has_link)
+        self.settings.networks.values().any(|connection| {
+            let is_ours = neighbours
+                .networks
+                .ours
+                .contains_key(short(&connection.network));
+            !is_ours || self.link(connection, neighbours).is_some()
+        })
     }
 
     /// Finds a Compose service that is meant for Weft, because it has the router's DNS server, but
@@ -155,7 +161,7 @@ impl Container {
         let config = &self.host_config;
         let publishes =
             config.publishes_all || config.ports.as_ref().is_some_and(|ports| !ports.is_empty());
-        if !publishes || !self.is_only_on(neighbours.internal_networks) {
+        if !publishes || !self.is_only_on(&neighbours.networks.internal) {
             return None;
         }
         Some(IgnoredOption {
@@ -222,7 +228,7 @@ mod tests {
         let web: Container = serde_json::from_value(web).unwrap();
         let neighbours = Neighbours {
             containers: vec![&db],
-            internal_networks: &BTreeSet::new(),
+            networks: &Networks::default(),
         };
         web.ignored_options("docker/e1", &neighbours)
             .into_iter()

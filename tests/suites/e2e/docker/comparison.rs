@@ -90,7 +90,9 @@ fn the_doctor_names_a_missed_port_and_a_name_of_two_projects_but_no_replica() ->
         for (docker, project) in dockers.iter().zip(["shop", "blog"]) {
             docker.wait()?;
             docker.expect(&CREATE)?;
-            serve(docker, "--network-alias replica -p 8001:3000", "0.0.0.0")?;
+            // With a second DNS server, a container keeps Docker's resolver.
+            let replica = "--network-alias replica -p 8001:3000 --dns 127.0.0.1";
+            serve(docker, replica, "0.0.0.0")?;
             serve(
                 docker,
                 &format!("--network-alias db --label com.docker.compose.project={project}"),

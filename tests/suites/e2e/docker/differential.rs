@@ -1,5 +1,5 @@
-//! Runs random containers on Docker's bridge driver and on Weft, and compares what their names and
-//! restarts lead to.
+//! Runs random containers on Docker's bridge driver and on Weft's shared networks, and compares
+//! what their names and restarts lead to.
 //!
 //! ```text
 //!   reference: all containers, on bridges          host1 ── Weft ── host2: each has some of them
@@ -11,16 +11,14 @@
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
-use weft_api::{Client, Request, Response};
 use weft_tests::dns::{Resolver, ask_docker, use_local_resolver};
 use weft_tests::docker::IMAGE;
 use weft_tests::host::mesh;
-use weft_tests::problems::{Code, Problem};
-use weft_tests::{Docker, Host, Netns, deadline, scenario};
+use weft_tests::{Docker, Netns, deadline, scenario};
 
 use super::{SOON, enter, words};
 
@@ -199,30 +197,10 @@ fn own_name(address: Ipv4Addr) -> String {
     format!("ip-{address}").replace('.', "-")
 }
 
-/// Returns what the router tells `weft doctor` about names. The command's own checks would take
-/// seconds.
-fn doctor(host: &Host) -> Result<Vec<Problem>> {
-    let Response::Doctor(mut diagnosis) = Client::new(host.socket()).call(&Request::Doctor)? else {
-        bail!("the response is no diagnosis");
-    };
-    diagnosis
-        .problems
-        .retain(|problem| [Code::NameShadowed, Code::NamePartial].contains(&problem.code));
-    Ok(diagnosis.problems)
-}
-
-fn compare(all: &[Drawn], bridge: &Side, weft: &Side, hosts: &[Host]) -> Result<()> {
-    let problems = [doctor(&hosts[0])?, doctor(&hosts[1])?];
+fn compare(all: &[Drawn], bridge: &Side, weft: &Side) -> Result<()> {
     let names = BTreeSet::from_iter(ALIASES.into_iter().chain(["one"]));
     for (at, client) in all.iter().enumerate() {
         for name in &names {
-            let has_name =
-                |problem: &Problem| problem.message.split([' ', ',']).any(|word| word == *name);
-            // An alias that takes a qualified name is reported on its own host.
-            let is_taken =
-                |problem: &Problem| problem.message.contains(&format!("has the alias {name},"));
-            let is_reported = problems[client.host].iter().any(has_name)
-                || problems.iter().flatten().any(is_taken);
             let qualified = if name.contains('.') {
                 ".shop.weft.internal"
             } else {
@@ -233,22 +211,10 @@ fn compare(all: &[Drawn], bridge: &Side, weft: &Side, hosts: &[Host]) -> Result<
                 let on_bridge = bridge.resolve(at, query.trim_end_matches(".weft.internal"))?;
                 let expected = by_the_guide(all, client, &query, &on_bridge);
                 let found = weft.resolve(at, &query)?;
-                let local: Set = on_bridge
-                    .iter()
-                    .copied()
-                    .filter(|other| all[*other].host == client.host)
-                    .collect();
-                // The guide says that Docker answers with the local replicas, if there are any.
-                let is_right = if local.is_empty() || query.ends_with(".weft.internal") {
-                    found == expected
-                } else {
-                    found == local
-                        && (found == on_bridge || found.is_subset(&expected) || is_reported)
-                };
                 ensure!(
-                    is_right,
+                    found == expected,
                     "for container {at}, {query} is {found:?}; on a bridge {on_bridge:?}; by the \
-                     guide {expected:?}; doctor says {problems:?}"
+                     guide {expected:?}"
                 );
             }
         }
@@ -256,7 +222,7 @@ fn compare(all: &[Drawn], bridge: &Side, weft: &Side, hosts: &[Host]) -> Result<
     Ok(())
 }
 
-fn play(seed: u64, hosts: &[Host], dockers: &[Docker]) -> Result<()> {
+fn play(seed: u64, dockers: &[Docker]) -> Result<()> {
     let mut random = StdRng::seed_from_u64(seed);
     let mut names = NAMES;
     names.shuffle(&mut random);
@@ -283,7 +249,7 @@ fn play(seed: u64, hosts: &[Host], dockers: &[Docker]) -> Result<()> {
         bridge.moved
     );
     deadline::until("the names agree", SOON, || {
-        compare(&all, &bridge, &weft, hosts).map(Some)
+        compare(&all, &bridge, &weft).map(Some)
     })
     .with_context(|| format!("{all:?}"))?;
     for container in &all {
@@ -300,7 +266,7 @@ fn play(seed: u64, hosts: &[Host], dockers: &[Docker]) -> Result<()> {
 }
 
 #[test]
-fn names_lead_where_they_do_on_a_bridge_or_where_the_guide_or_doctor_says() -> Result<()> {
+fn names_lead_where_they_do_on_a_bridge_or_where_the_guide_says() -> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(3)?;
         let mut dockers = Vec::new();
@@ -311,8 +277,8 @@ fn names_lead_where_they_do_on_a_bridge_or_where_the_guide_or_doctor_says() -> R
         }
         mesh(&mut hosts[..2], &[])?;
         for (docker, driver) in dockers.iter().zip([
-            "weft --ipam-driver weft",
-            "weft --ipam-driver weft",
+            "weft --ipam-driver weft --subnet 10.32.0.0/12",
+            "weft --ipam-driver weft --subnet 10.32.0.0/12",
             "bridge",
         ]) {
             docker.wait()?;
@@ -320,8 +286,7 @@ fn names_lead_where_they_do_on_a_bridge_or_where_the_guide_or_doctor_says() -> R
                 words(docker, &format!("network create -d {driver} {network}"))?;
             }
         }
-        weft_tests::seeds(1..3).try_for_each(|seed| {
-            play(seed, &hosts, &dockers).with_context(|| format!("WEFT_SEED={seed}"))
-        })
+        weft_tests::seeds(1..3)
+            .try_for_each(|seed| play(seed, &dockers).with_context(|| format!("WEFT_SEED={seed}")))
     })
 }

@@ -1,4 +1,4 @@
-//! Every row of the table of options in `docs/docker.md`, on two hosts.
+//! Every option in the tables of `docs/docker.md`, on two hosts.
 //!
 //! ```text
 //!   host1: server, and the Compose service `api`
@@ -56,7 +56,8 @@ const SETUP: [&str; 2] = [
      start --name in-range --network ranged
      start --name odd --network name=inner,driver-opt=speed=9 --link server:sql \
        --link-local-ip 169.254.7.7 \
-       --dns 192.0.2.9 --dns 169.254.32.53 -p 8082:80",
+       --dns 192.0.2.9 --dns 169.254.32.53 -p 8082:80
+     docker network connect inner in-part",
 ];
 
 /// The options that work or draw a warning: the row, a script for host2, and what it prints sooner
@@ -68,7 +69,7 @@ const ACCEPTED: &[(&str, &str, &str)] = &[
     ("--config-from", "page in-range 10.32.0.7", "front"),
     (
         "--internal",
-        "page odd 10.32.0.7 && ! inside odd ip route | grep default && echo closed",
+        "page odd in-part && ! inside odd ip route | grep default && echo closed",
         "closed",
     ),
     (
@@ -163,7 +164,7 @@ const REFUSED: &[(&str, &str, &str)] = &[
     (
         "--subnet",
         "create --subnet 172.20.0.0/24 other",
-        "use --subnet 10.32.0.0/12",
+        "use --subnet 10.32.0.0/13",
     ),
     (
         "--subnet",
@@ -193,11 +194,6 @@ const REFUSED: &[(&str, &str, &str)] = &[
     ),
     ("--scope", "create --scope swarm other", "swarm"),
     ("--ingress", "create --ingress other", "ngress network"),
-    (
-        "--network",
-        "docker network connect part client",
-        "only one Weft network",
-    ),
     ("--ip", "start --network weft --ip 10.32.0.7", "10.32.0.7"),
     (
         "--publish",
@@ -257,7 +253,9 @@ fn every_row_of_the_guide_is_tested() -> Result<()> {
         .context("the guide has no such section")?;
     let rows = section.lines().take_while(|line| !line.starts_with('#'));
     let rows: BTreeSet<&str> = rows
-        .filter_map(|line| line.strip_prefix("| `")?.split('`').next())
+        .filter_map(|line| line.strip_prefix("| `")?.split(" | ").next())
+        .flat_map(|options| options.split('`').step_by(2))
+        .filter(|option| !option.is_empty())
         .collect();
     let tested: BTreeSet<&str> = ACCEPTED
         .iter()

@@ -1,0 +1,305 @@
+//! Derives from Docker's description of a running container what the router must know of it, and
+//! who answers its DNS queries.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::time::Instant;
+
+use weft_api::{
+    Attachment, DNS_ADDRESS, DockerHeartbeat, Health, Registration, Request, RuntimeNames,
+    best_name_first,
+};
+
+use crate::driver::short;
+use crate::members::{Container, Neighbours};
+use crate::networks::Networks;
+use crate::sandboxes::{Link, Resolver, Setup};
+
+/// A container that Docker has described.
+pub(crate) struct Inspected {
+    pub(crate) container: Container,
+    /// When Docker last sent it a stop signal.
+    pub(crate) stopping_since: Option<Instant>,
+    /// In Docker's order.
+    endpoints: Vec<Endpoint>,
+    /// What the router has accepted, by the `netns` of the attachment.
+    registered: BTreeMap<String, Registration>,
+    /// The `netns` of the attachments whose labels this process has sent.
+    labelled: BTreeSet<String>,
+}
+
+/// A container's connection to a Weft network.
+struct Endpoint {
+    /// The router's view, as of the last scan.
+    attachment: Attachment,
+    names: RuntimeNames,
+    /// With the health yet to be filled in.
+    registration: Registration,
+}
+
+/// What Docker and the router offer for DNS on this host.
+pub(crate) struct HostDns {
+    /// The servers of the containers without `--dns`.
+    pub(crate) default_servers: Vec<String>,
+    /// Whether the router has a DNS server.
+    pub(crate) has_server: bool,
+    /// Whether Docker forwards the queries of internal containers (moby issue 47822).
+    pub(crate) forwards_internal: bool,
+    /// Whether the plugin can redirect queries before a container starts.
+    pub(crate) redirects_in_time: bool,
+}
+
+/// A running container's network namespace.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Sandbox {
+    /// The id of the container's first attachment.
+    pub(crate) id: String,
+    /// Where the namespace may be found.
+    pub(crate) paths: [PathBuf; 2],
+    pub(crate) links: Vec<Link>,
+    /// Whether the router's DNS server is among the container's own.
+    pub(crate) lists_router: bool,
+    /// Whether the router can answer all that Docker's resolver would.
+    prefers_router: bool,
+    /// Whether it has no DNS server of its own, so that Docker would forward from the host.
+    asks_host: bool,
+    is_internal: bool,
+}
+
+impl Sandbox {
+    /// Returns the desired state. `restricted` has the ids of the attachments whose queries a
+    /// policy restricts. While the router is down, Docker's resolver at least knows the local
+    /// containers and external names.
+    pub(crate) fn setup(&self, restricted: &BTreeSet<String>, router_is_up: bool) -> Setup {
+        let resolver = if self.asks_host && (self.is_internal || restricted.contains(&self.id)) {
+            Resolver::OnlyRouter
+        } else if self.prefers_router && router_is_up {
+            Resolver::Router
+        } else {
+            Resolver::Docker
+        };
+        // Docker has configured a container's only interface, or the plugin did while it had more.
+        let links = Some(&self.links).filter(|links| links.len() > 1);
+        Setup {
+            links: links.cloned().unwrap_or_default(),
+            resolver: Some(resolver),
+        }
+    }
+}
+
+impl Inspected {
+    pub(crate) fn new(container: Container) -> Self {
+        Self {
+            container,
+            stopping_since: None,
+            endpoints: Vec::new(),
+            registered: BTreeMap::new(),
+            labelled: BTreeSet::new(),
+        }
+    }
+
+    /// Takes a later description of the same container.
+    pub(crate) fn refresh(&mut self, container: Container) {
+        if container.netns_paths() == self.container.netns_paths() {
+            self.container = container;
+        } else {
+            *self = Self::new(container); // It has restarted.
+        }
+    }
+
+    /// Pairs the container's connections with the router's attachments, given by their `netns`.
+    pub(crate) fn handle_scan(
+        &mut self,
+        attachments: &BTreeMap<&str, &Attachment>,
+        networks: &Networks,
+        now: Instant,
+    ) {
+        let connections = self.container.weft_connections(networks);
+        let has_shared = connections.iter().any(|(_, network)| !network.is_private);
+        let mut common = Registration {
+            is_internal: self.container.is_only_on(&networks.internal),
+            ..Registration::default()
+        };
+        if connections.len() > 1 {
+            let names = connections.iter().map(|(_, network)| network.name.clone());
+            common.networks = names.collect();
+            common.container = Some(short(self.container.id()).to_owned());
+        }
+
+        let is_new = self.endpoints.is_empty();
+        self.endpoints.clear();
+        for (netns, network) in connections {
+            let found = attachments.get(netns.as_str());
+            let Some((attachment, names)) = found.zip(self.container.names(&netns)) else {
+                continue;
+            };
+            // Only the router remembers a stop that began before this process did.
+            if is_new && attachment.health == Health::Stopping {
+                self.stopping_since = Some(now);
+            }
+            let registration = Registration {
+                aliases: names.aliases.clone(),
+                network_only: names.network_only.clone(),
+                network: Some(network.name.clone()),
+                is_private: network.is_private,
+                also_shared: network.is_private && has_shared,
+                ..common.clone()
+            };
+            self.endpoints.push(Endpoint {
+                attachment: Attachment::clone(attachment),
+                names,
+                registration,
+            });
+        }
+        let is_kept = |netns: &String| attachments.contains_key(netns.as_str());
+        self.registered.retain(|netns, _| is_kept(netns));
+        self.labelled.retain(is_kept);
+    }
+
+    /// Returns the requests that the router needs, in order. The registrations of all endpoints go
+    /// first: names open a port, and lead VIPs and DNS to a container that may not be ready.
+    pub(crate) fn requests(&self, now: Instant) -> Vec<Request> {
+        let is_stopping = self.stopping_since.is_some_and(|since| {
+            now.saturating_duration_since(since) < self.container.stop().limit()
+        });
+        let health = if is_stopping {
+            Health::Stopping
+        } else {
+            self.container.health()
+        };
+        let all = self.endpoints.iter();
+        let registrations = all.clone().filter_map(|one| self.register(one, health));
+        registrations
+            .chain(all.filter_map(|one| self.set_names(one)))
+            .collect()
+    }
+
+    fn register(&self, endpoint: &Endpoint, health: Health) -> Option<Request> {
+        let known = &endpoint.attachment;
+        let registration = Registration {
+            health,
+            ..endpoint.registration.clone()
+        };
+        // A router that has crashed may have lost what it had accepted.
+        let is_current = self.registered.get(&known.netns) == Some(&registration)
+            && known.health == health
+            && known.network == registration.network
+            && known.networks == registration.networks;
+        (!is_current).then(|| Request::Register {
+            id: known.id.clone(),
+            registration,
+        })
+    }
+
+    fn set_names(&self, endpoint: &Endpoint) -> Option<Request> {
+        let known = &endpoint.attachment;
+        let names = &endpoint.names.full;
+        // Without the image, the router knows better which labels are the image's.
+        let has_labels = self.labelled.contains(&known.netns) || !self.container.has_image();
+        let is_current = has_labels && known.names.iter().eq(&best_name_first(names));
+        (!is_current).then(|| Request::SetNames {
+            id: known.id.clone(),
+            names: Vec::from_iter(names.clone()),
+            labels: self.container.labels().0,
+            image_labels: self.container.image_labels(),
+        })
+    }
+
+    /// Notes that the router has accepted one of [`Self::requests`].
+    pub(crate) fn handle_accepted(&mut self, request: &Request) {
+        for Endpoint { attachment, .. } in &mut self.endpoints {
+            if let Request::Register { id, registration } = request
+                && *id == attachment.id
+            {
+                attachment.health = registration.health;
+                let netns = attachment.netns.clone();
+                self.registered.insert(netns, registration.clone());
+            } else if let Request::SetNames { id, names, .. } = request
+                && *id == attachment.id
+            {
+                let (_, not_selectable) = self.container.labels();
+                tracing::info!(
+                    id,
+                    ?names,
+                    ?not_selectable,
+                    "registered container names and labels"
+                );
+                self.labelled.insert(attachment.netns.clone());
+            }
+        }
+    }
+
+    /// Returns the container's sandbox, and adds its findings to a heartbeat.
+    pub(crate) fn report(
+        &self,
+        neighbours: &Neighbours<'_>,
+        dns: &HostDns,
+        heartbeat: &mut DockerHeartbeat,
+    ) -> Option<Sandbox> {
+        let first = self.endpoints.first()?;
+        let servers = self.container.dns_servers(&dns.default_servers);
+        let is_router = |server: &String| server.parse() == Ok(DNS_ADDRESS);
+        let attachments = self.endpoints.iter().map(|one| &one.attachment);
+        let sandbox = Sandbox {
+            id: first.attachment.id.clone(),
+            paths: self.container.netns_paths(),
+            links: attachments.map(Link::of).collect(),
+            lists_router: servers.iter().any(is_router),
+            prefers_router: dns.has_server
+                && servers.iter().all(is_router)
+                && !self.container.needs_dockers_names(neighbours),
+            asks_host: servers.is_empty(),
+            is_internal: first.registration.is_internal,
+        };
+        self.report_dns(&sandbox, dns, heartbeat);
+        self.report_options(neighbours, heartbeat);
+        let ports = self.container.published_ports();
+        if !ports.is_empty() {
+            heartbeat.ports.insert(sandbox.id.clone(), ports);
+        }
+        Some(sandbox)
+    }
+
+    fn report_dns(&self, sandbox: &Sandbox, dns: &HostDns, heartbeat: &mut DockerHeartbeat) {
+        let is_redirected = sandbox.prefers_router || (sandbox.asks_host && sandbox.is_internal);
+        if is_redirected {
+            let ids = self.endpoints.iter().map(|one| one.attachment.id.clone());
+            heartbeat.redirected.extend(ids);
+        } else if !sandbox.lists_router {
+            heartbeat.without_dns.insert(sandbox.id.clone());
+        } else if sandbox.is_internal && !dns.forwards_internal {
+            let networks = self.endpoints.iter().map(|one| &one.registration.network);
+            heartbeat
+                .without_forwarding
+                .extend(networks.flatten().cloned());
+        }
+        if sandbox.asks_host && !(sandbox.prefers_router && dns.redirects_in_time) {
+            heartbeat.with_host_resolver.insert(sandbox.id.clone());
+        }
+    }
+
+    fn report_options(&self, neighbours: &Neighbours<'_>, heartbeat: &mut DockerHeartbeat) {
+        // What concerns the whole container is reported once.
+        let mut options = Vec::new();
+        let mut names = BTreeSet::new();
+        for endpoint in &self.endpoints {
+            let Attachment { id, netns, .. } = &endpoint.attachment;
+            if self.container.has_static_address(netns) {
+                heartbeat.with_static_address.insert(id.clone());
+            }
+            let paths = self.container.netns_paths();
+            heartbeat.namespaces.insert(id.clone(), paths.into());
+            let unusable = &endpoint.names.unusable - &names;
+            if !unusable.is_empty() {
+                names.extend(unusable.clone());
+                heartbeat.unusable_names.insert(id.clone(), unusable);
+            }
+            let mut ignored = self.container.ignored_options(netns, neighbours);
+            ignored.retain(|option| !options.contains(option));
+            if !ignored.is_empty() {
+                options.extend(ignored.clone());
+                heartbeat.ignored_options.insert(id.clone(), ignored);
+            }
+        }
+    }
+}
