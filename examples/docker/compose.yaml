@@ -11,17 +11,12 @@ services:
     image: busybox
     command: sh -c 'mkdir -p /www && echo "hello from $$(hostname)" > /www/index.html && exec httpd -f -h /www'
     restart: unless-stopped
-    dns: 169.254.32.53 # the local router, which resolves container names on all hosts
     labels: {app: web, port.weft.internal/http: "80"} # for policy.yaml
 
   visitor:
     image: busybox
     command: sh -c 'while sleep 1; do timeout 3 wget -q -O - http://web; done'
     restart: unless-stopped
-    dns: 169.254.32.53
 
 networks:
-  default:
-    driver: weft
-    ipam:
-      driver: weft
+  default: {driver: weft, ipam: {driver: weft}}

@@ -143,8 +143,7 @@ fn without_a_router_every_request_exits_with_3() {
         "status --json",
         "status names",
         "policy apply -f ../../examples/docker/policy.yaml",
-        "policy apply --prune -f ../../examples/docker/policy.yaml \
-         -f ../../examples/docker/front-and-back/policy.yaml",
+        "policy apply --prune -f ../../examples/docker/policy.yaml",
         "report",
         "peer add host2 10.0.0.3:7000 [fd00::1]:6783 quic://far",
         "peer connect host2",
