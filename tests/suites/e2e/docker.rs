@@ -2,6 +2,7 @@
 
 mod comparison;
 mod differential;
+mod networks;
 mod options;
 mod restarts;
 
