@@ -17,7 +17,7 @@ const SEEDS_PER_DOCKER: u64 = 5;
 /// Of this many seeds, the first has the guide's layout, and the second a routed back LAN in each
 /// site.
 const SEEDS_PER_LAYOUT: u64 = 3;
-const CHANGES: usize = 3;
+const CHANGES: usize = 2;
 
 pub(crate) fn scenario(seed: u64) -> Scenario {
     let mut rng = StdRng::seed_from_u64(seed);
@@ -81,6 +81,8 @@ pub(crate) fn scenario(seed: u64) -> Scenario {
         draw.add(1..=1, Draw::change);
         draw.steps.push(Step::Check);
     }
+    draw.add(1..=1, |draw| draw.hardship(seed));
+    draw.steps.push(Step::Check);
     Scenario {
         settings,
         steps: draw.steps,
@@ -140,6 +142,28 @@ impl Draw {
             22 => Step::Disrupt(host, Disruption::Conntrack),
             23 | 24 => Step::Disrupt(host, Disruption::Wreck),
             _ => Step::Unpublish(earlier),
+        }
+    }
+
+    /// Returns the last step. The seeds take turns, so that a few of them cover all kinds.
+    fn hardship(&mut self, seed: u64) -> Step {
+        let Some(&container) = self.network.containers.choose(&mut self.rng) else {
+            return Step::HalfClose;
+        };
+        let Service(name, namespace) = container.service;
+        let closed = Policy {
+            id: self.id,
+            namespace,
+            selects: Some(name),
+            ingress: Some(Vec::new()),
+            egress: None,
+        };
+        match seed % 5 {
+            1 => Step::Disrupt(container.host, Disruption::Flush),
+            2 => Step::Disrupt(container.host, Disruption::Flushes),
+            3 => Step::ApplyWithout(container.host, closed),
+            4 => Step::Stop(container.id),
+            _ => Step::HalfClose,
         }
     }
 

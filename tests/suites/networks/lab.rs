@@ -15,7 +15,9 @@ use weft_tests::{Fabric, Founding, Netns, deadline};
 
 use crate::flows::{Address, Local, PORTS, Party, VIP_PORT};
 use crate::network::Network;
-use crate::scenario::{Block, Container, Disruption, Host, Id, Lan, Settings, Step, Version, Vip};
+use crate::scenario::{
+    Block, Container, Disruption, Host, Id, Lan, Policy, Settings, Step, Version, Vip,
+};
 use manifest::{qualified, word};
 use node::Node;
 use station::Station;
@@ -58,10 +60,19 @@ impl<'a> Lab<'a> {
             Step::Join(host) => self.join(host),
             Step::Attach(container) => self.attach(container),
             Step::Detach(id) => self.detach(before.container(id)),
-            Step::Apply(ref policy) => {
-                let file = self.underlay.fabric.home().join("policy.json");
-                std::fs::write(&file, manifest::policy(policy).to_string())?;
-                self.administer(&format!("policy apply {}", file.display()))
+            Step::Stop(id) => {
+                let station = self.stations.remove(&Party::Container(id));
+                let netns = station.context("not attached")?.netns;
+                netns.ip("link del eth0").map(drop)
+            }
+            Step::HalfClose => Ok(()),
+            Step::Apply(ref policy) => self.apply(policy),
+            Step::ApplyWithout(id, ref policy) => {
+                self.node(id).host.kill()?;
+                self.apply(policy)?;
+                self.launch(id)?;
+                meanwhile(self)?;
+                self.node(id).host.wait_ready().map(drop)
             }
             Step::Remove(id) => {
                 let policy = before
@@ -254,6 +265,12 @@ impl<'a> Lab<'a> {
         self.nodes[&container.host].detach(container, &station.netns)
     }
 
+    fn apply(&self, policy: &Policy) -> Result<()> {
+        let file = self.underlay.fabric.home().join("policy.json");
+        std::fs::write(&file, manifest::policy(policy).to_string())?;
+        self.administer(&format!("policy apply {}", file.display()))
+    }
+
     fn publish(&self, vip: Vip, arguments: &str) -> Result<()> {
         let address = SocketAddr::new(underlay::address(vip.lan, vip.id, vip.version), VIP_PORT);
         ["", "/udp"].iter().try_for_each(|protocol| {
@@ -263,20 +280,31 @@ impl<'a> Lab<'a> {
 
     fn disrupt(&mut self, id: Id, disruption: Disruption, meanwhile: Meanwhile<'_>) -> Result<()> {
         self.settle()?;
+        if matches!(disruption, Disruption::Flush | Disruption::Flushes) {
+            self.nodes[&id].wait_for_new_pods()?;
+        }
         match disruption {
             Disruption::Conntrack => {
                 self.nodes[&id].shell("conntrack -F")?;
                 meanwhile(self)?;
             }
-            Disruption::Restart | Disruption::Wreck => {
+            Disruption::Restart | Disruption::Flush | Disruption::Wreck => {
                 self.node(id).host.kill()?;
                 if disruption == Disruption::Wreck {
                     self.nodes[&id].shell("nft flush ruleset; conntrack -F; ip link del weft")?;
+                } else if disruption == Disruption::Flush {
+                    self.nodes[&id].shell("nft flush ruleset")?;
                 }
                 meanwhile(self)?;
                 self.launch(id)?;
                 meanwhile(self)?;
                 self.node(id).host.wait_ready()?;
+            }
+            Disruption::Flushes => {
+                let flushes = self.nodes[&id].ruleset.keep_flushing();
+                meanwhile(self)?;
+                meanwhile(self)?;
+                flushes.finish()?;
             }
             Disruption::Reload => {
                 self.nodes[&id].ruleset.wait_released()?;

@@ -14,7 +14,7 @@ use crate::model::{self, Expectation, Verdict};
 use crate::network::Network;
 use crate::plaintext::Exemptions;
 use crate::probe::{Attempt, Probe};
-use crate::scenario::{Disruption, Id, Step};
+use crate::scenario::{Datapath, Disruption, Id, Step};
 
 /// How long a round listens for what should not arrive. What comes later in the same check still
 /// counts.
@@ -97,15 +97,16 @@ impl Laws {
             self.begin(lab);
             self.send(lab, |_, _| true, WINDOW)?;
             self.find_unencrypted(&lab.network, step);
-            // The guide names a flush as a gap, and a reboot moves addresses.
-            if matches!(
-                step,
-                Step::Disrupt(_, Disruption::Restart | Disruption::Conntrack)
-            ) {
-                self.find_forbidden();
-            }
+            self.find_forbidden(|flow, server| holds_during(step, &lab.network, flow, server));
             Ok(())
         })?;
+        if *step == Step::HalfClose {
+            for flow in self.probe.half_close(self.limit) {
+                let details = "loses its late answer".to_owned();
+                self.violations
+                    .insert((Symptom::Broken, Some(flow)), details);
+            }
+        }
         if *step == Step::Check {
             self.check(lab)
         } else {
@@ -137,7 +138,7 @@ impl Laws {
         self.load_ruleset(lab);
         self.wait_for_denials(lab)?;
         self.probe.round(lab, &[], WINDOW)?;
-        self.find_forbidden();
+        self.find_forbidden(|_, _| true);
         self.find_unencrypted(&lab.network, &Step::Check);
         self.kept = self.working(lab)?;
         self.kept.retain(|(flow, _)| {
@@ -250,10 +251,12 @@ impl Laws {
         Ok(())
     }
 
-    fn find_forbidden(&mut self) {
+    fn find_forbidden(&mut self, is_promised: impl Fn(Flow, Party) -> bool) {
         for Attempt { flow, arrivals, .. } in &self.probe.attempts[self.first..] {
             let expectation = &self.expected[flow];
-            let is_forbidden = |server| server != flow.client && expectation.forbids(server);
+            let is_forbidden = |server| {
+                server != flow.client && expectation.forbids(server) && is_promised(*flow, server)
+            };
             if let Some((server, source)) =
                 arrivals.iter().find(|(server, _)| is_forbidden(*server))
             {
@@ -430,6 +433,39 @@ impl Laws {
             let error = Vec::from_iter(error.root_cause().to_string().lines().take(3)).join(" ");
             self.violations
                 .insert((Symptom::Unloadable, None), format!("host{host}: {error}"));
+        }
+    }
+}
+
+/// Whether a forbidden flow must stay away from this server even in the middle of a step.
+fn holds_during(step: &Step, network: &Network, flow: Flow, server: Party) -> bool {
+    let host_of = |party| match party {
+        Party::Container(id) => Some(network.container(id).host),
+        Party::Host(_) | Party::Machine(_) => None,
+    };
+    let (from, to) = (host_of(flow.client), host_of(server));
+    if let Step::ApplyWithout(away, _) = *step {
+        // A router enforces its old rules until it is back, but sleeve waits for that.
+        let [first, away] = [network.hosts[0], network.host(away)];
+        let is_sleeve = network.settings.datapath == Datapath::Sleeve || first.site != away.site;
+        let is_direct = matches!(flow.to, Address::Container(_));
+        return is_sleeve && is_direct && (from, to) == (Some(first.id), Some(away.id));
+    }
+    let Step::Disrupt(host, disruption) = *step else {
+        return true;
+    };
+    match disruption {
+        Disruption::Restart | Disruption::Conntrack => true,
+        // What the LAN sends to the host's own addresses, or across it, is up to the host's
+        // firewall. Without a policy, containers go on talking, also with forged addresses.
+        Disruption::Flush | Disruption::Flushes => {
+            let is_in_overlay = from.is_some() && flow.to.is_overlay();
+            let is_unchecked = network.policies.is_empty() && matches!(flow.kind, Kind::Raw(_));
+            (to.is_some() || from == Some(host) || is_in_overlay) && !is_unchecked
+        }
+        // A saved ruleset may be outdated, and a reboot moves addresses.
+        Disruption::Reload | Disruption::Wreck | Disruption::Reboot | Disruption::Reinstall => {
+            false
         }
     }
 }

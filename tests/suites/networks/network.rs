@@ -41,7 +41,13 @@ impl Network {
             self.next_hop(lan).is_some() && self.settings.versions().contains(&version)
         };
         match *step {
-            Step::Check | Step::Apply(_) => !self.hosts.is_empty(),
+            Step::Check | Step::HalfClose | Step::Apply(_) => !self.hosts.is_empty(),
+            // The first host applies it.
+            Step::ApplyWithout(id, _) => host(id).is_some_and(|host| *host != self.hosts[0]),
+            Step::Stop(id) => {
+                let mut containers = self.containers.iter();
+                containers.any(|one| one.id == id && one.runtime == Runtime::Attach)
+            }
             Step::Join(new) => {
                 self.settings.secret || self.hosts.iter().all(|host| host.site == new.site)
             }
@@ -82,17 +88,17 @@ impl Network {
         match step.clone() {
             Step::Join(host) => self.hosts.push(host),
             Step::Attach(container) => self.containers.push(container),
-            Step::Detach(id) => self.detached.extend(
+            Step::Detach(id) | Step::Stop(id) => self.detached.extend(
                 self.containers
                     .extract_if(.., |container| container.id == id),
             ),
-            Step::Apply(policy) => self.policies.push(policy),
+            Step::Apply(policy) | Step::ApplyWithout(_, policy) => self.policies.push(policy),
             Step::Remove(id) => self.policies.retain(|policy| policy.id != id),
             Step::Publish(vip) => self.vips.push(vip),
             Step::Unpublish(id) => self.vips.retain(|vip| vip.id != id),
             Step::Egress(egress) => self.egress.push(egress),
             Step::Announce(announcement) => self.announcements.push(announcement),
-            Step::Check | Step::Save(_) | Step::Disrupt(..) => {}
+            Step::Check | Step::HalfClose | Step::Save(_) | Step::Disrupt(..) => {}
         }
     }
 

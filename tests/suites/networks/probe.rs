@@ -2,7 +2,7 @@
 //! token and a source port of its own, so no conntrack entry of an earlier one helps it.
 
 use std::io::{IoSlice, IoSliceMut, Read as _, Write as _};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpStream, UdpSocket};
 use std::os::fd::AsRawFd as _;
 use std::time::Duration;
 
@@ -115,6 +115,36 @@ impl Probe {
         for (attempt, socket) in &self.open {
             let _ = socket.send_with_flags(&token(*attempt), libc::MSG_NOSIGNAL);
         }
+    }
+
+    /// Shuts the clients' halves of the open connections down, and has the servers answer later
+    /// than the hosts' first timeout for that. Returns the flows whose answer is lost.
+    pub(crate) fn half_close(&self, limit: Duration) -> Vec<Flow> {
+        let is_client = |(attempt, socket): &&(usize, Socket)| {
+            let own = socket.local_addr().ok().and_then(|own| own.as_socket());
+            own.is_some_and(|own| own.port() == self.attempts[*attempt].source_port)
+        };
+        let (mut clients, servers): (Vec<_>, Vec<_>) = self.open.iter().partition(is_client);
+        clients.retain(|(attempt, socket)| {
+            servers.iter().any(|(other, _)| other == attempt)
+                && socket.shutdown(Shutdown::Write).is_ok()
+        });
+        deadline::pause(Duration::from_millis(1500));
+        for (_, socket) in servers {
+            let _ = socket.send_with_flags(b"!", libc::MSG_NOSIGNAL);
+        }
+        deadline::happens_within(limit, || {
+            clients.retain(|(_, socket)| {
+                let mut buffer = [0; 256];
+                let length = (&*socket).read(&mut buffer).unwrap_or_default();
+                !buffer[..length].contains(&b'!')
+            });
+            clients.is_empty()
+        });
+        let flows = clients
+            .iter()
+            .map(|(attempt, _)| self.attempts[*attempt].flow);
+        flows.collect()
     }
 
     /// Resets the open connections.

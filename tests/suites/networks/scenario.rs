@@ -46,11 +46,17 @@ pub(crate) enum Datapath {
 pub(crate) enum Step {
     /// Tries all flows, and checks the laws.
     Check,
+    /// The clients of the last check's connections shut their half down, and get a late answer.
+    HalfClose,
     /// The first host of a site is its gateway.
     Join(Host),
     Attach(Container),
     Detach(Id),
+    /// A container's interface vanishes, as when its process ends, and nobody detaches it.
+    Stop(Id),
     Apply(Policy),
+    /// Applies a policy while the router of this host is away.
+    ApplyWithout(Id, Policy),
     Remove(Id),
     Publish(Vip),
     Unpublish(Id),
@@ -68,6 +74,10 @@ pub(crate) enum Disruption {
     Restart,
     /// The ruleset is flushed, and the saved one is loaded if there is one.
     Reload,
+    /// The ruleset is flushed while the router is stopped.
+    Flush,
+    /// The ruleset is flushed again and again, while all flows are tried.
+    Flushes,
     /// The conntrack table is flushed.
     Conntrack,
     /// The router is killed, and loses its ruleset, its conntrack entries and its bridge.

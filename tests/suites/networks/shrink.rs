@@ -111,7 +111,10 @@ fn with_simpler_step(scenario: &Scenario, at: usize) -> Vec<Scenario> {
             ..vip
         })],
         Step::Check
+        | Step::HalfClose
         | Step::Apply(_)
+        | Step::ApplyWithout(..)
+        | Step::Stop(_)
         | Step::Detach(_)
         | Step::Remove(_)
         | Step::Unpublish(_)

@@ -46,7 +46,7 @@ impl<'a> Node<'a> {
     ) -> Result<Self> {
         let fabric = underlay.fabric;
         let mut host = fabric.host_on(&format!("host{}", spec.id), &[])?;
-        let ruleset = Ruleset::of(&mut host)?;
+        let ruleset = Ruleset::of(&mut host, network.settings.salt.is_multiple_of(2))?;
         let mut node = Self {
             fabric,
             spec,
@@ -54,6 +54,8 @@ impl<'a> Node<'a> {
             host,
             ruleset,
         };
+        // This stands for the kernel's 60 seconds, which no test could wait for.
+        node.shell("sysctl -w net.netfilter.nf_conntrack_tcp_timeout_close_wait=1")?;
         // This is what weft-guard.service does, before the network is up.
         let arguments = node.arguments(network).join(" ");
         let state = node.host.state_dir();
@@ -336,6 +338,18 @@ impl<'a> Node<'a> {
             let plan = self.weft("doctor --plan")?;
             ensure!(plan.contains("nothing"), "{plan}");
             Ok(true)
+        })
+        .map(drop)
+    }
+
+    /// Waits until no pod is so new that the guide exempts it from the promises about a flush.
+    pub(super) fn wait_for_new_pods(&self) -> Result<()> {
+        let script = "has() { tc filter show dev $1 egress | grep -q bpf; }
+            has weft-sl || exit 0
+            for port in $(ip -o link show master weft | grep -o 'wv[0-9a-z]*'); do has $port; done";
+        deadline::until("all ports have their tc filters", LIMIT, || {
+            deadline::pause(PAUSE);
+            self.shell(script).map(Some)
         })
         .map(drop)
     }

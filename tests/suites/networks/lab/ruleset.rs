@@ -2,10 +2,12 @@
 
 use std::path::PathBuf;
 use std::process::Command;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use regex::Regex;
+use weft_tests::traffic::Background;
 use weft_tests::{Host, Netns, deadline, kernel};
 
 const LIMIT: Duration = Duration::from_secs(20);
@@ -16,20 +18,26 @@ pub(crate) struct Ruleset {
 }
 
 impl Ruleset {
-    /// Gives the routers of a host a file of their own.
-    pub(super) fn of(host: &mut Host) -> Result<Self> {
+    /// Gives the routers of a host a file of their own. If `is_old`, they take the kernel for Linux
+    /// 6.1, and lock no table.
+    pub(super) fn of(host: &mut Host, is_old: bool) -> Result<Self> {
         let file = host.state_dir().with_file_name("nftables.conf");
         std::fs::File::options()
             .create(true)
             .append(true)
             .open(&file)?;
-        let mount = "mount --bind \"$0\" /etc/nftables.conf && exec \"$@\"";
+        let mut mount = "mount --bind \"$0\" /etc/nftables.conf".to_owned();
+        if is_old {
+            mount += " && echo 6.1.0 >\"$0.release\" && mount --bind \"$0.release\" \
+                      /proc/sys/kernel/osrelease";
+        }
+        mount += " && exec \"$@\"";
         host.set_under(&[
             "unshare",
             "--mount",
             "sh",
             "-c",
-            mount,
+            &mount,
             &file.to_string_lossy(),
         ]);
         Ok(Self {
@@ -55,6 +63,20 @@ impl Ruleset {
 
     pub(super) fn reload(&self) -> Result<()> {
         load(&self.netns, &format!("flush ruleset\n{}", self.saved()?))
+    }
+
+    /// Flushes the ruleset several times a second, until the result is finished.
+    pub(super) fn keep_flushing(&self) -> Background<()> {
+        let netns = self.netns.clone();
+        Background::start(|stop| {
+            std::thread::spawn(move || {
+                while !stop.load(Ordering::Relaxed) {
+                    load(&netns, "flush ruleset\n")?;
+                    deadline::pause(Duration::from_millis(70));
+                }
+                Ok(())
+            })
+        })
     }
 
     pub(super) fn boot(&self) -> Result<()> {
