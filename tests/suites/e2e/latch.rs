@@ -18,8 +18,8 @@ use weft_tests::frames::{self, checksum, mac_of};
 use weft_tests::kernel::{nft, pretend_old_kernel};
 use weft_tests::policies::file::apply;
 use weft_tests::problems::{Code, wait_problem};
-use weft_tests::traffic::{Background, TcpFlow, bind_udp, reaches, wait_reaches};
-use weft_tests::{Container, Fabric, Host, Netns, deadline, host, scenario};
+use weft_tests::traffic::{Background, Stream, TcpFlow, bind_udp, reaches, wait_reaches};
+use weft_tests::{Container, Fabric, Host, Netns, host, scenario};
 
 use super::policy_gaps::{JAIL, hears, shell, udp};
 use super::policy_limits::launch;
@@ -109,15 +109,16 @@ fn flushes_under_a_flood_let_nothing_pass_and_break_no_connection() -> Result<()
             (jailed.netns(), lan.address()),
             (lan.netns(), far.address()),
         ])?;
-        let begin = deadline::now();
+        let datagrams = Stream::start(&front, &web, Duration::from_millis(2))?;
         let connection = TcpFlow::start(&front, &web, Duration::from_millis(5))?;
         let flushes = std::env::var("WEFT_FLUSHES").map_or(Ok(5), |text| text.parse())?;
         for _ in 0..flushes {
             nft(hosts[0].netns(), "flush ruleset\n")?;
             wait_reaches(front.netns(), web.address(), SOON)?;
         }
-        let pause = connection.finish()?.longest_gap(begin, deadline::now());
-        println!("the connection paused for at most {pause:?}");
+        connection.finish()?;
+        let pause = datagrams.finish()?.longest_gap();
+        println!("allowed datagrams paused for at most {pause:?}");
 
         hosts[0].kill()?;
         nft(hosts[0].netns(), "flush ruleset\n")?;

@@ -113,6 +113,33 @@ fn a_network_is_named_where_it_denies_and_leaves_vips_and_hosts_alone() -> Resul
 }
 
 #[test]
+fn a_flush_under_a_stopped_router_joins_no_networks() -> Result<()> {
+    scenario(|fabric| {
+        let mut hosts = fabric.hosts(1)?;
+        host::mesh(&mut hosts, &[])?;
+        let web = start(fabric, &hosts[0], "web", private("back"))?;
+        let member = start(fabric, &hosts[0], "member", private("back"))?;
+        let stranger = start(fabric, &hosts[0], "stranger", private("blog"))?;
+        let _server = web.netns().run(|| Ok(TcpListener::bind("0.0.0.0:80")?))?;
+        let server = (web.address(), 80);
+        wait_verdict(&hosts[0], "stranger", "web", "denied")?;
+        deadline::until_true("a member connects", SOON, || connects(&member, server))?;
+
+        hosts[0].terminate()?;
+        weft_tests::kernel::nft(hosts[0].netns(), "flush ruleset\n")?;
+        ensure!(!connects(&stranger, server)?, "without a router");
+        hosts[0].launch(&[])?;
+        let mut has_leaked = false;
+        deadline::until_true("a member connects again", SOON, || {
+            has_leaked |= connects(&stranger, server)?;
+            connects(&member, server)
+        })?;
+        ensure!(!has_leaked, "while the router starts");
+        Ok(())
+    })
+}
+
+#[test]
 fn a_policy_only_narrows_a_network_and_trusts_no_label_of_an_image() -> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(2)?;
