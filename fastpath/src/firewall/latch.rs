@@ -125,7 +125,7 @@ impl Latch {
         if found.has_base_chain() {
             return Table::plan_parts(Some(&table), Some(found), WHAT, "open");
         }
-        let mut closed = table.clone();
+        let mut closed = table;
         let hooked = closed.chains.extract_if(.., |_, one| one.base.is_some());
         let chains = hooked.collect();
         let mut changes = Table::plan_parts(Some(&closed), Some(found), WHAT, "closed");

@@ -71,6 +71,7 @@ impl World {
                     node: node.into(),
                     local_uid: (node == NODES[0]).then(|| name.clone()),
                     fixed: None,
+                    is_shaped: false,
                 };
                 updates.pod_changed(name.clone(), Some(&pod));
                 self.pods.insert(name, Some(Box::new(pod)));

@@ -255,6 +255,7 @@ impl<K: Resource + Clone + Debug + DeserializeOwned + Send + 'static> ListWatch<
     }
 
     /// Asks for one object. With a selector, the server would read all of them from etcd.
+    #[expect(clippy::needless_pass_by_ref_mut, reason = "`self` is not `Sync`")]
     async fn ask_version(&mut self) -> Result<Outcome, Failure> {
         let params = ListParams::default().limit(1);
         let page = fetch::<K>(&self.watches.client, &self.selection.path, &params).await?;
