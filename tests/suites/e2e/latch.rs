@@ -87,7 +87,6 @@ fn flood(flows: &[(&Netns, Ipv4Addr)]) -> Result<Background<()>> {
 
 /// `WEFT_FLUSHES` sets their number.
 #[test]
-#[expect(clippy::print_stdout, reason = "the pause depends on the machine")]
 fn flushes_under_a_flood_let_nothing_pass_and_break_no_connection() -> Result<()> {
     scenario(|fabric| {
         let (mut hosts, lan) = site(fabric)?;
