@@ -317,7 +317,7 @@ impl Containers {
         }
 
         let link = request.link(&self.host, self.is_useful_gateway(), self.mtu(), &settings);
-        self.mtu.forget(&key);
+        self.changes.any |= self.mtu.forget(&key);
         let mut gateways = link.default_routes.iter().filter_map(|(_, via)| *via);
         let has_gateway = gateways.any(|gateway| self.host.has(gateway));
         self.connecting

@@ -103,9 +103,10 @@ impl ClusterMtu {
         }
     }
 
-    /// Notes that a container has gone, or has been given the present MTU.
-    pub(super) fn forget(&mut self, key: &LinkKey) {
-        self.larger.remove(key);
+    /// Notes that a container has gone, or has been given the present MTU. Returns whether it had a
+    /// larger one.
+    pub(super) fn forget(&mut self, key: &LinkKey) -> bool {
+        self.larger.remove(key).is_some()
     }
 
     /// Reads a peer's record. Returns whether its entry has changed.
