@@ -19,7 +19,7 @@ const STEPS: usize = 6;
 const TIME: Duration = Duration::from_millis(400);
 /// The share of the datagrams that must arrive.
 const DELIVERED: f64 = 0.99;
-/// The receiver stops after a silence of this length.
+/// Once the sender is done, the receiver stops after a silence of this length.
 const SILENCE: Duration = Duration::from_millis(50);
 const SOCKET_BUFFER: usize = 64 << 20;
 
@@ -88,11 +88,14 @@ impl Flow {
                 let mut buffer = vec![0; size];
                 let mut arrived = 0.0;
                 let mut took = TIME;
-                while far.recv(&mut buffer).is_ok() {
-                    arrived += 1.0;
-                    took = began.elapsed();
+                loop {
+                    if far.recv(&mut buffer).is_ok() {
+                        arrived += 1.0;
+                        took = began.elapsed();
+                    } else if began.elapsed() > TIME {
+                        return (arrived, took);
+                    }
                 }
-                (arrived, took)
             });
             let datagram = vec![1; size];
             let mut sent = 0.0;
