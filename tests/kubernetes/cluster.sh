@@ -289,11 +289,16 @@ machine() { # NODE: its namespaces and its link to the switch
   done
 }
 
+import_image() { # NODE IMAGE
+  inside "$1" ctr -n k8s.io images import --digests \
+    --base-name weft.invalid/by-digest "$2" >/dev/null
+}
+
 load() { # NODE IMAGE...
   local image
   for image in "${@:2}"; do
-    inside "$1" ctr -n k8s.io images import --digests \
-      --base-name weft.invalid/by-digest "$image" >/dev/null
+    # On a busy machine, an import sometimes fails with "blob not found".
+    import_image "$1" "$image" || import_image "$1" "$image"
   done
 }
 
