@@ -8,12 +8,12 @@
 //! map network-ingress-4-to { type ipv4_addr : verdict }   # likewise for egress, replies and IPv6
 //!
 //! chain network-ingress-<hash>-4-to {
-//!   ip saddr @clients-<hash>-4 return        # all addresses of the containers on the network
-//!   goto foreign-ingress-4-to
+//!   # all addresses of the containers on the network
+//!   ip saddr != @clients-<hash>-4 goto foreign-ingress-4-to
 //! }
 //! chain network-egress-<hash>-4-to {
-//!   ip daddr @servers-<hash>-4 return        # the addresses on the network; a rule for each
-//!   goto foreign-egress-4-to
+//!   ip daddr @servers-<hash>-4 return        # the addresses on a network; a rule for each
+//!   ip daddr != @servers-<hash>-4 goto foreign-egress-4-to    # and this one for the last
 //! }
 //! chain foreign-ingress-4-to {
 //!   ct status dnat return                    # a VIP or a published port
@@ -337,13 +337,14 @@ fn add_chains(
     let mut chains = BTreeMap::new();
     for (hashes, addresses) in sharing {
         let name = kind.name(&format!("{}-{}", map(direction), hash(hashes)));
-        let allow = |hash: &&str| {
-            rule("on its network")
-                .in_set(other, &members(hash, ip))
-                .return_()
-        };
-        let rules = hashes.iter().map(allow);
-        let rules = rules.chain([Rule::new("not on its network").goto(&foreign)]);
+        let mut sets = hashes.iter().map(|hash| members(hash, ip));
+        // Most containers have one network, and their chains then need only this rule.
+        let mut stranger = rule("not on its network");
+        if let Some(last) = sets.next_back() {
+            stranger = stranger.not_in_set(other, &last);
+        }
+        let rules = sets.map(|set| rule("on its network").in_set(other, &set).return_());
+        let rules = rules.chain([stranger.goto(&foreign)]);
         table.add_chain(&name, Chain::regular(Vec::from_iter(rules)));
         let own = addresses.iter().filter(|own| IpVersion::of(**own) == ip);
         chains.extend(own.map(|own| (*own, name.clone())));
