@@ -354,10 +354,17 @@ impl Calls<'_> {
 
     fn register(&mut self, id: &str, registration: &weft_api::Registration) -> Attempt {
         let containers = &mut self.local.containers;
+        // A container must not start on a private network before the kernel keeps it there. So the
+        // call that names the network waits, and so does its repetition, but not a later one.
+        let is_joining = containers.iter().any(|one| {
+            let known = &one.registration;
+            one.key.id == id
+                && one.awaits_docker()
+                && (known.private_network() != registration.private_network()
+                    || known == registration)
+        });
         containers.register(id, registration)?;
-        // A container must not start on a private network before the kernel keeps it there.
-        let is_starting = |one: &Attachment| one.key.id == id && one.awaits_docker();
-        if registration.is_private && containers.iter().any(is_starting) {
+        if registration.is_private && is_joining {
             if self.local.policies.may_inherit() {
                 return Err(Failure::not_synced());
             }

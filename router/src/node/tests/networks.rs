@@ -111,6 +111,17 @@ fn a_container_starts_on_a_private_network_only_once_the_kernel_enforces_it() {
     bench.quiet();
     bench.applied(None);
     assert!(words(&bench.quiet()).contains(&"yes") && !is_open(&bench));
+
+    // The running container is held meanwhile, so its aliases do not wait for the kernel.
+    let registration = Registration {
+        aliases: vec!["sql".into()],
+        network: Some("back".into()),
+        is_private: true,
+        ..Registration::default()
+    };
+    let id = "c1".into();
+    bench.call(Request::Register { id, registration });
+    assert!(words(&bench.quiet()).contains(&"yes") && !is_open(&bench));
     bench.call(set_name("c1", "db"));
     assert!(is_open(&bench));
 }
