@@ -525,10 +525,7 @@ impl Containers {
                 .collect(),
             other_ingress: others.ingress.clone(),
             other_addresses: others.addresses(),
-            gateway_checks: self
-                .iter()
-                .filter_map(|one| self.gateway_check(one, others))
-                .collect(),
+            gateway_checks: self.gateway_checks(others),
             gateway_bridge: others.gateway_bridge.clone(),
             masquerade,
             masquerade6,
@@ -552,6 +549,22 @@ impl Containers {
             forward: true,
             forward6: settings.ipv6.is_some(),
         }
+    }
+
+    /// Returns the spoof checks on Docker's gateway bridge. A container with several networks has
+    /// one port there, for the addresses of all its attachments.
+    fn gateway_checks(&self, others: &SecondaryInterfaces) -> BTreeMap<String, SpoofCheck> {
+        let mut checks = BTreeMap::<String, SpoofCheck>::new();
+        for (port, check) in self
+            .iter()
+            .filter_map(|one| self.gateway_check(one, others))
+        {
+            checks
+                .entry(port)
+                .and_modify(|known| known.addresses.extend(&check.addresses))
+                .or_insert(check);
+        }
+        checks
     }
 
     /// Returns a container's port on Docker's gateway bridge, with its spoof check. Replies to the

@@ -4,7 +4,7 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use weft_api::{DockerAttach, Registration};
-use weft_fastpath::MacAddr;
+use weft_fastpath::{BridgePort, MacAddr, SecondaryInterface, SecondaryInterfaces};
 use weft_gossip::schema::{Message as _, Schema as _};
 use weft_gossip::{ClusterEntry, codec};
 use weft_schema::{Kind, record as wire};
@@ -162,6 +162,34 @@ fn a_container_with_two_networks_is_one_backend() {
     let backends = local.containers.serving("web").map(|one| &one.key.id);
     assert_eq!(Vec::from_iter(backends), ["front"]);
     assert_eq!(local.names.called("web").count(), 1);
+}
+
+#[test]
+fn a_container_with_two_networks_may_reply_from_both_addresses_through_dockers_gateway() {
+    let mut bench = Bench::new();
+    attach_endpoint(&mut bench, "back");
+    attach_endpoint(&mut bench, "front");
+    let port = BridgePort {
+        bridge: "docker_gwbridge".into(),
+        host_veth: "veth1".into(),
+        addresses: [[172, 18, 0, 2].into()].into(),
+        pinned_mac: Some(MacAddr::from_ip(Ipv4Addr::new(172, 18, 0, 2))),
+    };
+    let mut expected = port.addresses.clone();
+    let mut others = SecondaryInterfaces::default();
+    let local = &bench.node.local;
+    for attachment in local.containers.iter() {
+        expected.extend(local.containers.all_addresses(attachment));
+        let host_veth = attachment.key.host_veth(&local.settings).unwrap();
+        let interface = SecondaryInterface::Bridged(port.clone());
+        others.containers.insert(host_veth, vec![interface]);
+    }
+    assert!(expected.len() >= 3);
+
+    bench.node.handle_other_interfaces(&others);
+    bench.quiet();
+    let checks = bench.node.desired_host().rules.gateway_checks;
+    assert_eq!(checks["veth1"].addresses, expected);
 }
 
 #[test]
