@@ -95,7 +95,7 @@ pub(crate) trait System {
     fn set_up(&self, sandbox: &str, setup: &Setup) -> Result<(), String>;
 
     /// Sets up a sandbox in the background when it appears, as [`Self::sandboxes`] then says.
-    fn await_sandbox(&self, sandbox: &str) -> Result<(), String>;
+    fn set_up_later(&self, sandbox: &str) -> Result<(), String>;
 
     fn random(&self) -> u64;
 

@@ -101,7 +101,7 @@ pub(super) fn join(request: &Endpoint, system: &impl System) -> Answer {
         let setup = system.sandboxes().setup(sandbox).unwrap_or_default();
         system.set_up(sandbox, &setup)?;
     } else if is_first {
-        system.await_sandbox(sandbox)?;
+        system.set_up_later(sandbox)?;
     }
     Ok(answer)
 }

@@ -127,7 +127,7 @@ impl System for Fake {
         Err(format!("{sandbox} does not exist"))
     }
 
-    fn await_sandbox(&self, _: &str) -> Result<(), String> {
+    fn set_up_later(&self, _: &str) -> Result<(), String> {
         Ok(())
     }
 

@@ -133,7 +133,7 @@ impl System for Host {
         netns.apply(setup).map_err(|error| format!("{error:#}"))
     }
 
-    fn await_sandbox(&self, key: &str) -> Result<(), String> {
+    fn set_up_later(&self, key: &str) -> Result<(), String> {
         let host = self.clone();
         let key = key.to_owned();
         let builder = thread::Builder::new().name("sandbox".to_owned());
