@@ -97,11 +97,14 @@ before_nginx() {
 
 round_trip() {
   baseline_host
-  expect 'weft init; ip netns add app; weft attach app >address'
+  expect 'weft init; weft expose; ip netns add app; weft attach app >address'
   for package in new.deb old.deb new.deb; do
     expect "dpkg --install $package; $(runs $package)"
     expect 'weft status attachments | grep -F "$(cut -d/ -f1 address)"'
     expect 'resolvectl query app.weft.internal; systemctl is-system-running --wait'
+    # Either router must be able to restore all that its containers' traffic needs.
+    expect 'nft flush ruleset; sleep 1
+      timeout 20 sh -c "until ping -c 1 -W 1 app.weft.internal; do sleep 0.2; done"'
   done
   expect 'dpkg --purge weft; ! find /etc /lib/systemd /var/lib -name "*weft*" | grep .'
   echo "ok      the package is upgraded, rolled back and purged"
@@ -125,8 +128,8 @@ lost_router() {
   for obstacle in '[Unit]\nConditionPathExists=/missing' '[Unit]\nAssertPathExists=/missing'; do
     expect "printf '$obstacle\n' >$drop_in; ! dpkg --install new.deb 2>said || exit 1
       grep 'does not run now' said; grep /missing said"
-    expect "rm $drop_in; systemctl daemon-reload; systemctl start weft
-      dpkg --configure --pending; $(runs new.deb)"
+    expect '! dpkg --configure --pending'
+    expect "rm $drop_in; dpkg --configure --pending; $(runs new.deb)"
   done
   echo "ok      the package fails, and says why, if the router that ran does not start again"
 }
