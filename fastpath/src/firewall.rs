@@ -2,6 +2,7 @@
 //! other programs' rules.
 //!
 //! ```text
+//! boundary          who may send VXLAN, and what may pass between the overlay and the host
 //! host_rules        masquerade, anti-spoofing, rate limits, and the host's FORWARD chain
 //! conntrack_limits  conntrack limits for each container
 //! invalid           protects translated connections from packets that conntrack calls invalid
@@ -13,6 +14,7 @@
 //! io                reads and writes the tables, and deletes stale conntrack entries
 //! ```
 
+pub mod boundary;
 pub(crate) mod conntrack_limits;
 pub mod diagnosis;
 pub mod host_rules;

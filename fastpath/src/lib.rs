@@ -41,7 +41,7 @@
 //! - `io/`: netlink sockets, routes, `/proc/sys` and ioctls, for all features
 //! - `drops/`: the counters of dropped packets, by reason and by container
 //! - `multicast/`: IGMP and MLD, by which the router learns the groups of its containers
-//! - `vxlan/`: the settings of the VXLAN devices, their source filter, and path probes
+//! - `vxlan/`: the settings of the VXLAN devices, and path probes
 //! - `link/`: the bridge, its ports and its FDB: desired state, actual state, plan, and attaching
 //!   containers
 //! - `native/`: native routing between the hosts of one subnet
@@ -79,6 +79,7 @@ pub mod vip;
 pub mod vxlan;
 
 pub use error::Error;
+pub use firewall::boundary::{Filter, Hidden, Inbound, Outbound};
 pub use firewall::conntrack_limits::ConntrackLimits;
 pub use firewall::diagnosis::NeededTraffic;
 pub use firewall::host_rules::{HostRules, LocalPorts, Masquerade, PortLimits, SpoofCheck};
@@ -125,7 +126,6 @@ pub use subnets::routing::{HostRouting, Reach};
 pub use subnets::{NextHop, OwnSubnet, SubnetRoutes};
 pub use uplink::{Underlay, UplinkPort};
 pub use vip::io::{Listener, VipKeeper, VipSockets};
-pub use vxlan::filter::{Filter, Hidden, Inbound, Outbound};
 pub use vxlan::io::probe::{ProbeDatapath, ProbeEvent, Prober};
 pub use vxlan::{PROBE_ADDRESS, Vxlan};
 pub use weft_mac::MacAddr;

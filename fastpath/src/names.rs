@@ -20,8 +20,8 @@
 //! that creates an interface, so each is also created in *our link group* (`IFLA_GROUP`). If the
 //! router crashes before it sets the alias, the group still identifies the interface, and the alias
 //! is added later. The group also lets nftables rules match container traffic with one comparison
-//! (see `vxlan::filter`). (Alternative names do not work: they must be unique in the namespace and
-//! cannot contain a slash.)
+//! (see `firewall::boundary`). (Alternative names do not work: they must be unique in the namespace
+//! and cannot contain a slash.)
 
 use std::fmt;
 use std::str::FromStr;

@@ -5,8 +5,9 @@
 //! contradict the table.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
+use ipnet::{IpNet, Ipv4Net};
 use weft_nftables::{Family, Table, TableChange, TableId, Translation};
 
 use crate::names::{BridgeName, table_name};
@@ -18,6 +19,9 @@ mod stale;
 
 pub use port::{HostPort, Protocol, PublishedPort};
 pub(crate) use stale::Stale;
+
+/// The loopback addresses of IPv4.
+pub(crate) const LOOPBACK: IpNet = IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8));
 
 /// The name of the NAT table in log and error messages.
 const WHAT: &str = "host ports";

@@ -12,7 +12,6 @@
 //! frames. So the devices send from privileged source ports (below 1024), and the source filter
 //! rejects all others.
 
-pub mod filter;
 pub(crate) mod io;
 
 use std::fmt;
@@ -29,7 +28,7 @@ use crate::uplink::Underlay;
 pub const PROBE_ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);
 
 /// The TTL of the outer IP header. Peers drop VXLAN that arrives with less than 32 (see "Checksum
-/// offload" in `filter/rules.rs`).
+/// offload" in `firewall/boundary/rules.rs`).
 const TTL: u8 = 64;
 
 /// The UDP source port range of our VXLAN devices. Older kernels exclude the upper bound. Using a

@@ -3,7 +3,7 @@
 //! Each feature of [`HostRules`] has its own nftables table. If the kernel lacks a module for one
 //! feature, the other features still work, most importantly the VXLAN source filter:
 //!
-//! - `inet weft-<bridge>` is the VXLAN source filter (see `vxlan::filter`).
+//! - `inet weft-<bridge>` is the VXLAN source filter (see `firewall::boundary`).
 //! - `ip weft-<bridge>` and `ip6 weft-<bridge>` masquerade. That needs conntrack, and the family
 //!   `inet` supports it only since Linux 5.2.
 //! - `bridge weft-<bridge>` has the rules for local ports. Only this family sees frames of every
@@ -17,6 +17,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use weft_nftables::{Family, ForeignChain, Hook, Table, TableChange, TableId};
 
 use crate::MacAddr;
+use crate::firewall::boundary::Filter;
 use crate::firewall::leaks::LeakFilter;
 use crate::names::{BridgeName, table_name};
 use crate::nat::Nat;
@@ -24,7 +25,6 @@ use crate::nat::ephemeral::EphemeralPorts;
 use crate::policy::secondary::{self, GatewayBridge};
 use crate::subnets::SubnetRoutes;
 use crate::vip::DesiredVips;
-use crate::vxlan::filter::Filter;
 
 mod anti_spoofing;
 mod delivery;
@@ -185,7 +185,12 @@ impl HostRules {
         let Some(filter) = filter.filter(|_| !self.other_ingress.is_empty()) else {
             return Table::plan_removal(found, secondary::WHAT);
         };
-        let table = secondary::table(family, filter, &self.other_ingress);
+        let table = secondary::table(
+            family,
+            &filter.mesh_tcp,
+            &filter.mesh_udp,
+            &self.other_ingress,
+        );
         let table = if family == Family::Bridge {
             gateway::add_checks(table, &self.gateway_checks)
         } else {

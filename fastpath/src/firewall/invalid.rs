@@ -39,9 +39,9 @@ use weft_problem::DropReason;
 
 use super::host_rules::HostRules;
 use crate::drops::{Blame, DropExt as _, with_counters};
+use crate::firewall::boundary::Filter;
 use crate::names::{BridgeName, GROUP, table_name};
 use crate::pipeline::{self, MarkExt as _, marks_of};
-use crate::vxlan::filter::Filter;
 
 const WHAT: &str = "invalid packet filter";
 

@@ -17,6 +17,7 @@ use weft_nftables::{
 };
 use weft_problem::Problem;
 
+use super::boundary;
 use super::conntrack_limits::ConntrackLimits;
 use super::host_rules::{HostRules, Masquerade, masquerade_table_id};
 use super::latch::{self, Latch};
@@ -33,7 +34,6 @@ use crate::policy::{self, Enforcement, denied, frames_table_id, permits};
 use crate::problem::Component;
 use crate::subnets::io::forwarding;
 use crate::subnets::routing::HostRouting;
-use crate::vxlan::filter;
 use saved::SavedRuleset;
 
 pub use conntrack::ConntrackCleaner;
@@ -361,13 +361,14 @@ impl Firewall {
 
     /// Returns the source filter in the kernel.
     pub(crate) fn source_filter(&self) -> Option<Table> {
-        self.table_in_effect(&filter::table_id(&self.bridge)).ok()?
+        self.table_in_effect(&boundary::table_id(&self.bridge))
+            .ok()?
     }
 
     /// Whether the source filter in the kernel is that of an exposed host. A missing one is not.
     pub fn is_host_open(&self) -> bool {
         self.source_filter()
-            .is_some_and(|table| !filter::Hidden::is_in(&table))
+            .is_some_and(|table| !boundary::Hidden::is_in(&table))
     }
 
     /// Whether the rules in the kernel give containers external access.

@@ -10,6 +10,7 @@
 
 use weft_nftables::{Family, Table, TableChange, TableId};
 
+use super::boundary::{self, Filter};
 use super::conntrack_limits::{self, ConntrackLimits};
 use super::host_rules::{self, HostRules};
 use super::invalid;
@@ -24,7 +25,6 @@ use crate::subnets::rules::SubnetRules;
 use crate::subnets::{self, forwarding};
 use crate::vip::ingress::IngressTable;
 use crate::vip::{DesiredVips, egress};
-use crate::vxlan::filter::{self, Filter};
 
 /// A function that takes the table found in the kernel, if any, and returns the changes that
 /// produce the desired table.
@@ -68,8 +68,8 @@ pub fn tables<'a>(
     let mut all = vec![
         table(
             Component::SourceFilter,
-            filter::table_id(bridge),
-            move |found| filter::plan_table(filter, found),
+            boundary::table_id(bridge),
+            move |found| boundary::plan_table(filter, found),
         ),
         leak_table(bridge, &rules.leaks),
     ];

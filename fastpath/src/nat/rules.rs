@@ -41,8 +41,8 @@ use weft_nftables::{Chain, IpVersion, NatMap, Rule, RuleBuilder, Set, Table};
 
 use super::{HostPort, Nat, Reserved};
 use crate::names::GROUP;
+use crate::nat::LOOPBACK;
 use crate::pipeline::{self, HAIRPIN};
-use crate::vxlan::filter::LOOPBACK;
 
 const PORTS: &str = "ports";
 const PUBLISHED: &str = "published";

@@ -26,8 +26,8 @@ use weft_problem::DropReason;
 use crate::MacAddr;
 use crate::drops::{Blame, DropExt as _, with_counters};
 use crate::names::{BridgeName, table_name};
+use crate::nat::LOOPBACK;
 use crate::pipeline;
-use crate::vxlan::filter::{Filter, LOOPBACK};
 
 pub(crate) const WHAT: &str = "filter for secondary interfaces of containers";
 pub(crate) const INTERFACES: &str = "interfaces";
@@ -122,7 +122,12 @@ pub(crate) fn table_id(family: Family, bridge: &BridgeName) -> TableId {
 }
 
 /// Builds the table (`bridge` or `inet`) that blocks secondary interfaces from the mesh ports.
-pub(crate) fn table(family: Family, filter: &Filter, ingress: &BTreeSet<String>) -> Table {
+pub(crate) fn table(
+    family: Family,
+    mesh_tcp: &BTreeSet<u16>,
+    mesh_udp: &BTreeSet<u16>,
+    ingress: &BTreeSet<String>,
+) -> Table {
     let is_ipv4 = |rule: RuleBuilder| {
         if family == Family::Bridge {
             rule.meta_protocol(IPV4)
@@ -137,7 +142,7 @@ pub(crate) fn table(family: Family, filter: &Filter, ingress: &BTreeSet<String>)
             .iifname_in(INTERFACES)
             .drop_counted(Blame::InputPort),
     ];
-    for (protocol, ports) in [(TCP, &filter.mesh_tcp), (UDP, &filter.mesh_udp)] {
+    for (protocol, ports) in [(TCP, mesh_tcp), (UDP, mesh_udp)] {
         for port in ports {
             rules.push(
                 Rule::new(DropReason::MeshPort)

@@ -7,7 +7,7 @@
 //! ```text
 //! table inet weftforwarding-<bridge> {                           (the rules for IPv6 are left out)
 //!   chain forward {
-//!     oifgroup <ours> accept                                     see `vxlan::filter::inbound`
+//!     oifgroup <ours> accept                                     see `firewall::boundary::inbound`
 //!     iifgroup <ours> accept
 //!     ct status dnat accept                                      only on a Kubernetes node
 //!     meta mark <here> accept                                    between two subnets of this host

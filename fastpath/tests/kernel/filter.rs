@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use tokio::time::timeout;
-use weft_fastpath::vxlan::filter::plan_table;
+use weft_fastpath::firewall::boundary::plan_table;
 use weft_fastpath::{BridgeName, Fastpath, Filter, Monitor};
 use weft_nftables::{Connection, Family, TableChange, TableId};
 
@@ -349,7 +349,7 @@ fn a_failed_transaction_changes_nothing_and_names_the_failed_change() {
             set: set.to_owned(),
             elements: [weft_nftables::Element::Address(ip("192.0.2.9"))].into(),
         };
-        let mut table = Connection::open(weft_fastpath::vxlan::filter::table_id(
+        let mut table = Connection::open(weft_fastpath::firewall::boundary::table_id(
             &BridgeName::default(),
         ));
         let error = weft_fastpath::Error::from(

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use weft_fastpath::vxlan::filter;
+use weft_fastpath::firewall::boundary;
 use weft_fastpath::{Component, Enforcement, Fastpath, Filter, HostRules, tables};
 use weft_nftables::{Count, Table, TableChange, TableState};
 
@@ -56,7 +56,7 @@ pub(crate) fn write_filter(fastpath: &mut Fastpath, filter: Option<&Filter>) -> 
 pub(crate) fn read_filter(fastpath: &Fastpath) -> FilterState {
     fastpath
         .firewall
-        .observe(&filter::table_id(fastpath.bridge()))
+        .observe(&boundary::table_id(fastpath.bridge()))
         .unwrap()
         .into()
 }

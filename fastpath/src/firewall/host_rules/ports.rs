@@ -11,7 +11,7 @@
 //!
 //!   chain prerouting {
 //!     type filter hook prerouting priority -300; policy accept;
-//!     pkttype host iifname "weft-*" meta mark set <overlay>        # see `vxlan::filter::outbound`
+//!     pkttype host iifname "weft-*" meta mark set <overlay>        # see `boundary::outbound`
 //!     iifname != "wv*" accept                                      # not a container port
 //!     (the shortcut for IPv4 from checked ports, see `anti_spoofing`)
 //!     iifname "weft-*" accept  # uplinks, if the bridge's name begins with wv

@@ -1,5 +1,5 @@
-//! The source filter, which restricts who may send VXLAN to this host and keeps containers away
-//! from the mesh ports, on which routers exchange gossip, sleeve and VXLAN traffic.
+//! The host's boundary, or *source filter*. It restricts who may send VXLAN to this host, and keeps
+//! containers away from the mesh ports, on which routers exchange gossip, sleeve and VXLAN traffic.
 //!
 //! VXLAN has no authentication: the kernel decapsulates any UDP packet on its port. So the filter
 //! accepts VXLAN only from the addresses of peers that offer fastpath, and only from privileged
@@ -14,13 +14,13 @@
 //! - what the host's programs send from its SNAT address, which other hosts exempt from policies;
 //! - container traffic from or to the host's loopback addresses;
 //! - packets that other machines route to containers through this host, or send to this host with a
-//!   container's address (see `filter/inbound.rs`);
+//!   container's address (see `boundary/inbound.rs`);
 //! - packets from other hosts that would leave the overlay here without permission, and connections
-//!   to this host while it is not exposed (see `filter/outbound.rs`).
+//!   to this host while it is not exposed (see `boundary/outbound.rs`).
 //!
-//! The filter is one nftables table, shown in `filter/rules.rs`. A packet that it drops is dropped
-//! even if iptables, Docker or kube-proxy would accept it. A packet that it accepts must still pass
-//! the rules of those programs.
+//! The filter is one nftables table, shown in `boundary/rules.rs`. A packet that it drops is
+//! dropped even if iptables, Docker or kube-proxy would accept it. A packet that it accepts must
+//! still pass the rules of those programs.
 //!
 //! [`plan_table`] computes the changes from the existing table to the desired [`Filter`]. Frequent
 //! changes only update set elements. Any other change replaces the table in one transaction, so the
@@ -28,9 +28,8 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 
-use ipnet::{IpNet, Ipv4Net};
 use weft_nftables::{Family, Table, TableChange, TableId};
 
 use crate::names::{BridgeName, table_name};
@@ -41,9 +40,6 @@ mod rules;
 
 pub use inbound::Inbound;
 pub use outbound::{Hidden, Outbound};
-
-/// The loopback addresses of IPv4.
-pub(crate) const LOOPBACK: IpNet = IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8));
 
 /// What the filter is called in messages.
 const WHAT: &str = "source filter";
