@@ -323,8 +323,14 @@ impl Enforcement {
     pub fn with_inherited_frames(self) -> Self {
         Self {
             keeps_frames: true,
+            is_protected: true,
             ..self
         }
+    }
+
+    /// Whether any table of the previous run stays, so that this run cannot restore it.
+    pub(crate) fn inherits_a_table(&self) -> bool {
+        self.is_inherited || self.keeps_frames
     }
 
     /// Whether this is the state that [`Self::inherited`] returns.

@@ -99,7 +99,7 @@ pub fn tables<'a>(
     all.extend(permits_tables(bridge, enforcement, Grant::All));
     // The inherited tables may be gone, and only the next full write brings them back.
     let needs_latch =
-        filter.is_some() && rules.local_ports.is_some() && !enforcement.is_inherited();
+        filter.is_some() && rules.local_ports.is_some() && !enforcement.inherits_a_table();
     all.extend(latch::FAMILIES.map(|family| {
         let plan = move |found: Option<&Table>| {
             if found.is_some() || !needs_latch {
