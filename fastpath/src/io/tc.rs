@@ -137,6 +137,8 @@ impl Device<'_> {
             }
             targets.extend(filter.attributes.iter().flat_map(targets_of));
         }
+        // The `bandwidth` plugin has the same action twice.
+        targets.dedup();
         Ok(Some(targets))
     }
 
