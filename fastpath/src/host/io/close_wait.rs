@@ -21,7 +21,7 @@ pub(super) async fn raise(kernel: &Kernel) -> Result<(), Error> {
         return Ok(());
     };
     settings::write(kernel, TIMEOUT, HOUR).await?;
-    tracing::info!(
+    tracing::debug!(
         setting = TIMEOUT,
         from = former,
         to = HOUR,
