@@ -190,9 +190,11 @@ fn a_second_launch_on_the_same_state_or_socket_is_refused() -> Result<()> {
             outcome.code == 1 && outcome.stderr.contains(&*socket),
             "{outcome:?}"
         );
+        let after = host.netns().snapshot()?;
+        let changed = Vec::from_iter(after.lines().filter(|line| !before.contains(line)));
         ensure!(
-            host.netns().snapshot()? == before,
-            "a refused launch changed the host"
+            after == before,
+            "a refused launch changed the host: {changed:#?}"
         );
         ensure!(
             host.status()?["ready"] == true,

@@ -191,7 +191,8 @@ fn interfaces_entries_and_rules_are_restored() -> Result<()> {
             "ip neighbour flush dev weft nud all",
             &format!("ip neighbour show {far} | grep PERMANENT"),
         )?;
-        site.repairs("nft flush ruleset", "nft list ruleset | grep masquerade")?;
+        // Where the kernel can, the filters and the masquerade are locked, but this table is not.
+        site.repairs("nft flush ruleset", "nft list tables | grep weftports")?;
         site.repairs(
             "ip link set weft mtu 1300",
             "ip link show weft | grep 'mtu 1450'",
