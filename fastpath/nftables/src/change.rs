@@ -155,11 +155,14 @@ pub(crate) fn transactions(changes: &[TableChange]) -> [Vec<TableChange>; 3] {
                     table,
                     summary,
                 });
-                now.push(TableChange::Extend {
-                    what,
-                    chains: hooked,
-                    sets: BTreeMap::new(),
-                });
+                // An empty transaction leaves the generation as it is, so it would be miscounted.
+                if !hooked.is_empty() {
+                    now.push(TableChange::Extend {
+                        what,
+                        chains: hooked,
+                        sets: BTreeMap::new(),
+                    });
+                }
                 if !regular.is_empty() {
                     now.push(TableChange::Rewrite {
                         what,

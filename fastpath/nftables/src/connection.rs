@@ -253,13 +253,14 @@ impl Connection {
         Ok(matches!(&self.seen, Some((then, _)) if *then == now))
     }
 
-    /// Whether another process may have changed the table since this connection has last read or
-    /// written it. After a failure of that, it is not known to have.
+    /// Whether another process has removed the table since this connection has last read or written
+    /// it. After a failure of that, it is not known to have.
     ///
     /// # Errors
-    /// As [`Self::is_unchanged`].
-    pub fn is_outdated(&self) -> Result<bool, Error> {
-        Ok(self.seen.is_some() && !self.is_unchanged()?)
+    /// As [`Self::observe`].
+    pub fn was_removed(&self) -> Result<bool, Error> {
+        let may_be_gone = self.cached().is_some() && !self.is_unchanged()?;
+        Ok(may_be_gone && self.observe()?.1.table.is_none())
     }
 
     /// Discards the cached table. Call it when an interface may have been deleted: the kernel may

@@ -253,7 +253,7 @@ impl Firewall {
                 |connection: &Connection| connection.cached().is_some_and(Table::has_base_chain);
             if !is_open(&self.connections[position].1) {
                 for (component, connection) in &self.connections {
-                    if restricts(*component) && connection.is_outdated()? {
+                    if restricts(*component) && connection.was_removed()? {
                         return Ok(false);
                     }
                 }
