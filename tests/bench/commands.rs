@@ -77,7 +77,10 @@ const STEPS: [(&str, Step); 16] = [
         "the first routed subnet",
         Step::Once(&["route", SUBNET, "host2"]),
     ),
-    ("its withdrawal", Step::Once(&["route", "--remove", SUBNET])),
+    (
+        "its withdrawal",
+        Step::Once(&["route", "--remove", SUBNET, "host2"]),
+    ),
     ("expose", Step::Once(&["expose"])),
     ("hide", Step::Once(&["hide"])),
 ];
