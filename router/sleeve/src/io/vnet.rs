@@ -14,7 +14,6 @@ use crate::{
     coalesce::coalesce,
     frame::OwnedFrame,
     offload::Offload,
-    overload::Backlog,
     pool::FramePool,
 };
 use nix::errno::Errno;
@@ -154,12 +153,10 @@ impl Capture for VnetCapture {
         true
     }
 
-    fn backlog(&mut self) -> Backlog {
+    fn is_congested(&mut self) -> bool {
         // A lower threshold would filter harmless bursts (`overload.rs`). A higher one leaves less
         // time to find a flood before the buffer overflows.
-        sys::receive_buffer(&self.socket).map_or(Backlog::Harmless, |buffer| {
-            Backlog::new(buffer.used, buffer.size / 4, buffer.size)
-        })
+        sys::receive_buffer(&self.socket).is_ok_and(|buffer| buffer.used > buffer.size / 4)
     }
 
     fn dropped(&mut self) -> u64 {
