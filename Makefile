@@ -393,9 +393,12 @@ bench-internet: measured
 	@tests/scripts/as-root.sh env $(MEASURED) $(TARGET)/debug/bench internet \
 	  mbits=$(MBITS) only=$(ONLY) rounds=$(ROUNDS)
 
-# HOSTS=10,300 MODE=plain ONLY=change,churn SECONDS=20: a part of it. docs/benchmarks.md has all
-# variables.
-### the cost of a full and busy cluster; fails on a regression
+# HOSTS=10,300,1000: how many scripted hosts. CONTAINERS=100: on each. POLICIES=100.
+# MODE=plain,kubernetes: the kinds of cluster. SECONDS=30: the length of `churn` and `latency`.
+# ONLY=change,backend,start,sparse,rest,churn,latency,restart,failover,dead: some parts.
+# WRITE=1: records the figures. PROGRAMS=DIR: another weft and weft-kube. PLOT=FILE: where the plot
+# goes, instead of target/scalability.svg.
+### the cost of a full and busy cluster; fails on a regression; docs/performance.md
 bench-scale: setup-test $(if $(PROGRAMS),,build-release)
 	$(if $(PROGRAMS),,$(CARGO) build --release -p weft-kube)
 	@ulimit -n $$(ulimit -Hn) && $(RUN_TESTS) \
@@ -407,7 +410,7 @@ bench-scale: setup-test $(if $(PROGRAMS),,build-release)
 	  seconds=$(SECONDS) write=$(WRITE)
 
 # SIZES="100 1000": how many peers; 1,000 take a quarter of an hour.
-### how a mesh behaves as it grows, in virtual time; docs/scalability.md
+### how a mesh behaves as it grows, in virtual time; docs/performance.md
 sim:
 	$(CARGO) run --quiet --release -p weft-scale -- $(or $(SIZES),100 200)
 

@@ -57,7 +57,7 @@ updateStrategy:
 
 # Per container: the router, weft-kube (which may cache every pod), and the CNI plugin installer.
 # The memory requests suit 300 nodes of 100 pods, and the limits 1,000 nodes: see
-# docs/scalability.md.
+# docs/performance.md.
 resources:
   weft:
     # On a busy node, the CPU request bounds encrypted throughput. A kill at a memory limit would

@@ -5,7 +5,7 @@
 //! accepts too.
 //!
 //! Both suites come from `ring`. With the `chacha20poly1305` crate, a frame would cost 19 to 45 %
-//! more instructions (`docs/benchmarks.md`).
+//! more instructions.
 
 use std::fmt;
 

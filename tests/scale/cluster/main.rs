@@ -1,5 +1,5 @@
-//! `make bench-scale`: what a full and busy cluster costs one router. `docs/benchmarks.md` explains
-//! the method.
+//! `make bench-scale`: what a full and busy cluster costs one router. `docs/performance.md`
+//! explains the method.
 //!
 //! ```text
 //!  real (cluster.rs)                             scripted, in one namespace
@@ -97,7 +97,7 @@ impl Settings {
                 }
                 Some(("seconds", count)) => settings.seconds = number(count, 1, 3600)?,
                 Some(("write", _)) => settings.writes = true,
-                _ => bail!("unknown argument `{argument}`; docs/benchmarks.md lists the variables"),
+                _ => bail!("unknown argument `{argument}`; the Makefile lists the variables"),
             }
         }
         Ok(settings)
