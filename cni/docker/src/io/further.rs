@@ -169,10 +169,8 @@ async fn remove_stale_rules(
     };
     // The container's own rules have tables with small numbers.
     let lowest = Ipv4Addr::new(1, 0, 0, 0).to_bits();
-    let is_stale = |attribute: &RuleAttribute| match attribute {
-        RuleAttribute::Table(table) => *table >= lowest && !tables.contains(table),
-        _ => false,
-    };
+    let is_gone = |table: &u32| *table >= lowest && !tables.contains(table);
+    let is_stale = |one: &RuleAttribute| matches!(one, RuleAttribute::Table(id) if is_gone(id));
     let has_our_priority = |attribute: &RuleAttribute| {
         matches!(attribute, RuleAttribute::Priority(FROM_ADDRESS | FALLBACK))
     };
