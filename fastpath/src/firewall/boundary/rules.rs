@@ -76,8 +76,7 @@
 //! `@nh,128,8`.)
 //!
 //! **Order of matches.** The cheapest and most selective match comes first. Comparing up to four
-//! bytes of an IP or transport header takes half as many instructions as any other comparison
-//! (`docs/performance.md`).
+//! bytes of an IP or transport header takes half as many instructions as any other comparison.
 //!
 //! **Loopback addresses.** The kernel accepts them from the bridge once `route_localnet` is on,
 //! which published ports and kube-proxy need. They are checked in `prerouting`, before NAT restores
