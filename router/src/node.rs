@@ -409,6 +409,7 @@ impl Node {
         if self.local.containers.has_changed() {
             self.propagate_local_changes(now);
             self.send_update();
+            self.publish_host_ports(now);
         }
         Ok(Success::PassedOn(Output::Connect(call.id, Box::new(link))))
     }
@@ -901,13 +902,13 @@ impl Node {
     /// Gossips our record, holding back IPAM changes until they are on disk. Returns whether the
     /// mesh has new outputs.
     fn send_record(&mut self, now: Instant) -> bool {
+        if self.updates.needs_host() || self.local.policies.is_changed() {
+            self.publish_host_ports(now);
+        }
         let mesh = &mut self.peers.network.mesh;
         let hash_in_kernel = self.updates.policy_hash();
         let is_saved = self.durability.is_saved();
 
-        if self.updates.needs_host() || self.local.policies.is_changed() {
-            mesh.set(&(), self.local.host_ports().as_ref(), now);
-        }
         self.local.denials.publish(mesh, now);
         let policies = &mut self.local.policies;
         policies.publish(hash_in_kernel, is_saved, mesh, now);
@@ -915,6 +916,11 @@ impl Node {
             self.peers.addresses.publish_saved(mesh, now);
         }
         mesh.send_record_entries(now)
+    }
+
+    fn publish_host_ports(&mut self, now: Instant) {
+        let ports = self.local.host_ports();
+        self.peers.network.mesh.set(&(), ports.as_ref(), now);
     }
 
     /// Sends the reconciler what has changed since the last update: peers, and this host's links
