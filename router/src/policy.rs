@@ -98,6 +98,8 @@ pub(crate) struct PolicyEngine {
     had_policy: bool,
     exemptions: Exemptions,
     networks: NetworkTracker,
+    /// Whether this run has seen a private network, in the cluster or in the previous run's rules.
+    had_network: bool,
     /// Whether a local container may have joined a private network since the last update.
     may_have_joined: bool,
     /// The addresses that have become or ceased to be backends, until the rules follow.
@@ -269,6 +271,7 @@ impl PolicyEngine {
         let applied =
             AppliedPolicies::restore(fallbacks, isolation.as_deref(), mesh.cluster_entries());
         let mut engine = Self {
+            had_network: !start.private.is_empty(),
             networks: NetworkTracker::new(start.private),
             // Permits in the kernel prove a policy even if the state file was lost.
             had_policy: had_policy || start.stamp.is_some() || kubernetes.unreadable.is_some(),
@@ -440,7 +443,7 @@ impl PolicyEngine {
 
     /// Notes that local containers, their interfaces or their resolvers have changed.
     pub(crate) fn containers_changed(&mut self) {
-        self.changed |= self.had_policy || self.exemptions.has_egress || self.has_networks();
+        self.changed |= self.had_policy || self.exemptions.has_egress || self.had_network;
         self.may_have_joined = true;
     }
 
@@ -692,6 +695,7 @@ impl PolicyEngine {
         });
         self.enforcement = Arc::new(enforcement);
         self.resolved = resolved;
+        self.had_network |= self.has_networks();
         self.egress_version += 1;
         self.moves = 0;
         self.changed = false;
