@@ -7,7 +7,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
-use weft_tests::traffic::{pattern, reaches, tcp_round_trip, wait_reaches};
+use weft_tests::traffic::{pattern, reaches, tcp_round_trip, udp_round_trip, wait_reaches};
 use weft_tests::{Container, Host, deadline, dns};
 
 use crate::SOON;
@@ -15,6 +15,8 @@ use crate::cluster::{Cluster, EAST1, EAST2, Member, VIP, WEST1};
 
 /// Enough bytes for full-sized packets, which sleeve fragments between sites.
 const TRANSFER: usize = 20_000;
+/// The size of a datagram that its sender must fragment.
+const DATAGRAM: usize = 3_000;
 
 /// Checks datapaths, names, the policy, the VIP, and the status as both builds' clients print it.
 pub(crate) fn all(cluster: &Cluster<'_>) -> Result<()> {
@@ -82,6 +84,9 @@ pub(crate) fn wait_admitted(from: &Container, web: &Container) -> Result<()> {
     let sent = pattern(TRANSFER);
     deadline::until_true(&what, SOON, || {
         Ok(tcp_round_trip(from.netns(), web.address(), &sent)? == sent)
+    })?;
+    deadline::until_true(&format!("{what} with fragments"), SOON, || {
+        udp_round_trip(from.netns(), web.address(), &sent[..DATAGRAM])
     })
     .map(drop)
 }
@@ -153,15 +158,16 @@ pub(crate) fn wait_inventory(cluster: &Cluster<'_>, before: &[Value]) -> Result<
     })
 }
 
-/// Returns the families and names of each host's nftables tables. Those of the latch are left out:
-/// they must outlast a rollback, because its tc filters do.
+/// Returns the families and names of each host's nftables tables, and its `unreachable` routes.
+/// The latch's tables must outlast a rollback, because its tc filters do.
 pub(crate) fn tables(cluster: &Cluster<'_>) -> Result<Vec<BTreeSet<String>>> {
     let of_host = |host: &Host| {
-        Ok(host
-            .netns()
-            .filters()?
+        let filters = host.netns().filters()?;
+        let routes = host.netns().ip("route show table all type unreachable")?;
+        Ok(filters
             .lines()
             .filter(|line| line.starts_with("table ") && !line.contains(" weft_latch-"))
+            .chain(routes.lines())
             .map(str::to_owned)
             .collect())
     };

@@ -188,3 +188,31 @@ fn podmans_plugin_of_either_build_works_with_the_router_of_the_other() -> Result
         Ok(())
     })
 }
+
+/// Under a policy, a container of Docker stays closed until its plugin has named it.
+#[test]
+fn a_pod_on_a_cni_network_called_docker_is_not_taken_for_one_of_dockers() -> Result<()> {
+    scenario(|fabric| {
+        let builds = Builds::find(fabric)?;
+        let machines = Machine::several(fabric, 1)?;
+        let weft = &builds.running.weft;
+        let network = json!({"cniVersion": "1.0.0", "name": "docker", "type": "weft-net"});
+        for line in [
+            "$weft init",
+            "echo \"$policy\" | weft policy apply -",
+            "ip netns add user; ip netns add pod; weft attach user --address 10.32.0.5",
+            &format!(
+                "echo '{network}' | CNI_COMMAND=ADD CNI_CONTAINERID=pod CNI_IFNAME=eth0 \
+                 CNI_NETNS=/run/netns/pod CNI_PATH=/opt/cni/bin weft-net"
+            ),
+        ] {
+            shell(&machines[0], weft, line)?;
+        }
+        for build in [&builds.running, &builds.other] {
+            install(&machines, &[0], build)?;
+            let ping = format!("weft status --wait && ip netns exec pod {PING} 10.32.0.5");
+            persist(&machines[0], weft, &ping).context(build.name)?;
+        }
+        Ok(())
+    })
+}
