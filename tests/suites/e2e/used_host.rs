@@ -51,7 +51,7 @@ fn a_host_works_as_it_did_before_weft() -> Result<()> {
 #[expect(clippy::print_stdout, reason = "a failure shows what was drawn")]
 fn run(seed: u64) -> Result<()> {
     let mut rng = StdRng::seed_from_u64(seed);
-    let mut draw = Draw::new(&mut rng);
+    let mut draw = Draw::new(seed, &mut rng);
     let mut steps = vec![Step::Route, Step::Vip, Step::Egress, Step::Policy];
     steps.shuffle(&mut rng);
     steps.insert(rng.random_range(2..=4), Step::Reboot);

@@ -47,15 +47,17 @@ pub(super) struct Equipment {
 }
 
 impl Equipment {
-    pub(super) fn new(rng: &mut StdRng) -> Self {
+    /// Any 16 seeds in a row have every combination. The factor spreads the four things over few.
+    pub(super) fn new(seed: u64, rng: &mut StdRng) -> Self {
+        let has = |bit: u32| seed.wrapping_mul(7) & (1 << bit) != 0;
         // A trusted subnet, the default range, and a subnet that the peer announces.
         let machines = ["10.99.2", "10.32.0", "10.77.0"][rng.random_range(0..3)];
         let private_mtu = [1450, 9000][rng.random_range(0..2)];
         Self {
-            has_vrf: rng.random_bool(0.6),
-            machines: rng.random_bool(0.6).then_some(machines),
-            private_mtu: rng.random_bool(0.6).then_some(private_mtu),
-            has_vpn: rng.random_bool(0.6),
+            has_vpn: has(0),
+            machines: has(1).then_some(machines),
+            has_vrf: has(2),
+            private_mtu: has(3).then_some(private_mtu),
         }
     }
 

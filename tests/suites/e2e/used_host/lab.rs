@@ -101,7 +101,7 @@ impl Covering {
 }
 
 impl Draw {
-    pub(super) fn new(rng: &mut StdRng) -> Self {
+    pub(super) fn new(seed: u64, rng: &mut StdRng) -> Self {
         let pick = |rng: &mut StdRng, all: &[&'static str]| all[rng.random_range(0..all.len())];
         Self {
             joins: rng.random(),
@@ -134,7 +134,7 @@ impl Draw {
             early_route: rng.random_bool(0.6).then(|| Covering::new(rng)),
             late_route: Covering::new(rng),
             edits_config: rng.random(),
-            equipment: Equipment::new(rng),
+            equipment: Equipment::new(seed, rng),
         }
     }
 
