@@ -4,6 +4,9 @@
 //! worker. The kernel's buffer then overflows and drops frames of all containers, before flow
 //! queueing sees them. So while that buffer is congested, the worker samples what it reads, and the
 //! capture filter drops the dominant flows for a moment.
+//!
+//! TCP is spared until the buffer is nearly full. On a long line it sends bursts of many megabytes,
+//! and slows down after one loss. The filter would drop most of a window.
 
 use crate::{
     ip::{IpHeader, TCP, UDP},
@@ -23,6 +26,28 @@ const MAX_FLOODS: usize = 32;
 /// are already queued.
 const HOLD: Duration = Duration::from_millis(50);
 
+/// How much of the kernel's buffer for a capture is in use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Backlog {
+    Harmless,
+    /// A flood would soon overflow it.
+    Congested,
+    NearlyFull,
+}
+
+impl Backlog {
+    /// Rates `used` of `size`, in a buffer that is congested above `harmless`.
+    pub(crate) fn new(used: u32, harmless: u32, size: u32) -> Self {
+        if used > size / 4 * 3 {
+            Self::NearlyFull
+        } else if used > harmless {
+            Self::Congested
+        } else {
+            Self::Harmless
+        }
+    }
+}
+
 /// A flow, in terms that a capture filter can match. "Flood" means excessive traffic here, not a
 /// bridge's flooding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,8 +60,9 @@ pub(crate) struct Flood {
 /// The floods that one capture filters.
 #[derive(Default)]
 pub(crate) struct Overload {
-    /// The cost of each flow since the last update; `None` unless the capture is congested.
-    sample: Option<BTreeMap<Flood, usize>>,
+    /// The cost of each flow since the last update, with whether it is TCP; `None` unless the
+    /// capture is congested.
+    sample: Option<BTreeMap<(Flood, bool), usize>>,
     floods: BTreeSet<Flood>,
     until: Option<Instant>,
 }
@@ -55,13 +81,15 @@ impl Overload {
                 source: MacAddr::new(*source),
                 ports: ports(frame),
             };
-            *sample.entry(flow).or_default() += cost(frame.len());
+            let is_tcp = IpHeader::parse(frame).is_some_and(|ip| ip.protocol == TCP);
+            *sample.entry((flow, is_tcp)).or_default() += cost(frame.len());
         }
     }
 
     /// Ends a sample, and starts the next one if the capture is congested. Returns the number of
     /// new floods.
-    pub(crate) fn update(&mut self, is_congested: bool, now: Instant) -> usize {
+    pub(crate) fn update(&mut self, backlog: Backlog, now: Instant) -> usize {
+        let is_congested = backlog != Backlog::Harmless;
         let sample = std::mem::replace(&mut self.sample, is_congested.then(BTreeMap::new));
         let Some(sample) = sample.filter(|_| is_congested) else {
             return 0;
@@ -70,7 +98,10 @@ impl Overload {
         // The smaller flows of a source count together, so that changing ports does not hide a
         // flood.
         let mut costs = BTreeMap::<Flood, usize>::new();
-        for (flow, cost) in sample {
+        for ((flow, is_tcp), cost) in sample {
+            if is_tcp && backlog != Backlog::NearlyFull {
+                continue;
+            }
             let ports = if cost >= threshold { flow.ports } else { None };
             *costs.entry(Flood { ports, ..flow }).or_default() += cost;
         }
@@ -78,7 +109,9 @@ impl Overload {
         let dominant = costs.into_iter().filter(|(_, cost)| *cost >= threshold);
         self.floods
             .extend(dominant.map(|(flood, _)| flood).take(MAX_FLOODS - known));
-        self.until.get_or_insert(now + HOLD);
+        if !self.floods.is_empty() {
+            self.until.get_or_insert(now + HOLD);
+        }
         self.floods.len() - known
     }
 
@@ -107,7 +140,20 @@ fn ports(frame: &[u8]) -> Option<[u16; 2]> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{io::dataplane::now, ip::tests::datagram};
+    use crate::{io::dataplane::now, ip::tests::datagram, segment::tests::packet};
+    use Backlog::{Congested, Harmless, NearlyFull};
+
+    #[test]
+    fn a_burst_of_tcp_is_filtered_only_when_the_buffer_is_nearly_full() {
+        let (mut overload, now) = (Overload::default(), now());
+        let (bulk, _) = packet(false, false, false, &[7; 60_000]);
+        let (sparse, _) = datagram(false, 7, b"data");
+        for (backlog, found) in [(Congested, 0), (Congested, 0), (NearlyFull, 1)] {
+            (0..30).for_each(|_| overload.observe(&bulk));
+            overload.observe(&sparse);
+            assert_eq!(overload.update(backlog, now), found);
+        }
+    }
 
     #[test]
     fn only_dominant_flows_and_sources_are_filtered_and_only_for_a_moment() {
@@ -117,13 +163,14 @@ mod tests {
         let frames = one_flow
             .chain(many_flows)
             .chain([(1, 8), (3, 7)].repeat(20));
-        for (is_congested, found) in [(true, 0), (false, 0), (true, 0), (true, 2), (true, 0)] {
+        let backlogs = [Congested, Harmless, Congested, Congested, Congested];
+        for (backlog, found) in backlogs.into_iter().zip([0, 0, 0, 2, 0]) {
             for (container, port) in frames.clone() {
                 let (mut frame, _) = datagram(false, port, b"data");
                 frame[11] = container;
                 overload.observe(&frame);
             }
-            assert_eq!(overload.update(is_congested, now), found);
+            assert_eq!(overload.update(backlog, now), found);
         }
         let floods: Vec<_> = overload
             .floods()

@@ -13,7 +13,12 @@ use super::{
     sys,
     vnet::VnetCapture,
 };
-use crate::{chunk::VnetHeader, frame::OwnedFrame, overload::Flood, pool::FramePool};
+use crate::{
+    chunk::VnetHeader,
+    frame::OwnedFrame,
+    overload::{Backlog, Flood},
+    pool::FramePool,
+};
 use std::{collections::BTreeSet, fmt, io, os::fd::BorrowedFd};
 
 /// The pcap filter for the frames that sleeve forwards. It excludes
@@ -50,8 +55,8 @@ pub trait Capture: Send {
     /// Whether [`Capture::inject`] passes a GSO frame to the kernel whole.
     fn has_gso(&self) -> bool;
 
-    /// Whether the kernel's buffer holds a backlog that may soon overflow it.
-    fn is_congested(&mut self) -> bool;
+    /// Returns how close the kernel's buffer is to overflowing.
+    fn backlog(&mut self) -> Backlog;
 
     /// Returns how many frames the kernel has dropped since the last call.
     fn dropped(&mut self) -> u64;

@@ -10,7 +10,7 @@ use super::{
     capture::{Capture, Take, filter, ignore_own},
     sys::Instruction,
 };
-use crate::{chunk::VnetHeader, frame::OwnedFrame, pool::FramePool, segment};
+use crate::{chunk::VnetHeader, frame::OwnedFrame, overload::Backlog, pool::FramePool, segment};
 use pcap::{Active, BpfProgram, Direction, Linktype};
 use std::{
     io,
@@ -149,16 +149,16 @@ impl Capture for PcapCapture {
         false
     }
 
-    fn is_congested(&mut self) -> bool {
+    fn backlog(&mut self) -> Backlog {
         let Ok(counted) = self.handle.stats() else {
-            return false;
+            return Backlog::Harmless;
         };
         // libpcap does not report how full the ring is. On Linux, `received` includes the drops.
         let waiting = counted
             .received
             .wrapping_sub(counted.dropped)
             .wrapping_sub(self.read);
-        waiting > self.slots / 2
+        Backlog::new(waiting, self.slots / 2, self.slots)
     }
 
     fn dropped(&mut self) -> u64 {

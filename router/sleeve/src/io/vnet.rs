@@ -14,6 +14,7 @@ use crate::{
     coalesce::coalesce,
     frame::OwnedFrame,
     offload::Offload,
+    overload::Backlog,
     pool::FramePool,
 };
 use nix::errno::Errno;
@@ -153,10 +154,12 @@ impl Capture for VnetCapture {
         true
     }
 
-    fn is_congested(&mut self) -> bool {
+    fn backlog(&mut self) -> Backlog {
         // A lower threshold would filter harmless bursts (`overload.rs`). A higher one leaves less
         // time to find a flood before the buffer overflows.
-        sys::receive_buffer(&self.socket).is_ok_and(|buffer| buffer.used > buffer.size / 4)
+        sys::receive_buffer(&self.socket).map_or(Backlog::Harmless, |buffer| {
+            Backlog::new(buffer.used, buffer.size / 4, buffer.size)
+        })
     }
 
     fn dropped(&mut self) -> u64 {

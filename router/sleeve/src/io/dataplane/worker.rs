@@ -14,7 +14,7 @@ use crate::{
         sys::RecvBuffers,
         udp::Socket,
     },
-    overload::Overload,
+    overload::{Backlog, Overload},
     packet::Opened,
     pool::FramePool,
     queue::{BATCH_COST, Dequeued, FlowQueue, Origin, Packet, cost},
@@ -236,8 +236,12 @@ impl Worker {
 
         let has_backlog = matches!(read, Ok(true));
         // The kernel's statistics cost system calls, so they are read only with a backlog.
-        let is_congested = has_backlog && capture.is_congested();
-        let new_floods = self.overload.update(is_congested, now);
+        let backlog = if has_backlog {
+            capture.backlog()
+        } else {
+            Backlog::Harmless
+        };
+        let new_floods = self.overload.update(backlog, now);
         if has_backlog {
             let dropped = capture.dropped();
             let data = &mut self.driver.shared.machine().data;
