@@ -189,6 +189,23 @@ fn podmans_plugin_of_either_build_works_with_the_router_of_the_other() -> Result
     })
 }
 
+#[test]
+fn weft_attach_of_either_build_sets_up_names_with_the_router_of_the_other() -> Result<()> {
+    scenario(|fabric| {
+        let mut builds = Builds::find(fabric)?;
+        let machines = Machine::several(fabric, 1)?;
+        for name in ["first", "second"] {
+            install(&machines, &[0], &builds.running)?;
+            let attach = format!("ip netns add {name}; $weft attach {name}");
+            shell(&machines[0], &builds.other.weft, &attach)?;
+            let ping = format!("ip netns exec {name} {PING} {name}");
+            persist(&machines[0], &builds.running.weft, &ping).context(builds.other.name)?;
+            builds.switch();
+        }
+        Ok(())
+    })
+}
+
 /// Under a policy, a container of Docker stays closed until its plugin has named it.
 #[test]
 fn a_pod_on_a_cni_network_called_docker_is_not_taken_for_one_of_dockers() -> Result<()> {
