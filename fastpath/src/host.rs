@@ -118,11 +118,13 @@ impl Needs {
 
     /// Whether a route to this destination can affect packets for containers.
     pub fn is_affected_by(&self, destination: IpNet) -> bool {
-        self.ranges
-            .iter()
-            .copied()
-            .chain(self.routed())
+        self.prefixes()
             .any(|ours| routes::overlap(ours, destination))
+    }
+
+    /// Returns the ranges, and the networks of the bridge addresses.
+    pub(crate) fn prefixes(&self) -> impl Iterator<Item = IpNet> {
+        self.ranges.iter().copied().chain(self.routed())
     }
 
     /// Returns the bridge addresses that need a connected route.

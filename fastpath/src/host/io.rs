@@ -45,7 +45,7 @@ pub struct Prerequisites {
     /// The host's NICs, as of the last dump of addresses and routes.
     nics: Nics,
     /// Whether `guard_ranges` has removed the routes that earlier runs left for other container
-    /// ranges. That dumps all routes, so it is done only once.
+    /// ranges. The kernel walks all routes for that, so it is done only once.
     has_pruned_ranges: bool,
     /// The interfaces that `underlay` has left out, each with the reason that it has logged.
     skipped: BTreeMap<String, &'static str>,

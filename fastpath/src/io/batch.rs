@@ -183,20 +183,30 @@ pub(crate) fn dump<T>(
     request: &RouteNetlinkMessage,
     row: impl Fn(RouteNetlinkMessage) -> Option<T>,
 ) -> io::Result<Vec<T>> {
-    skim(request, |_| true, row)
+    skim(request, |_| Skim::Parse, row)
 }
 
-/// Like [`dump`], but parses only the rows whose payload `is_wanted`.
+/// What to do with a row of a dump.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Skim {
+    Parse,
+    Skip,
+    /// End the dump before this row.
+    Stop,
+}
+
+/// Like [`dump`], but lets `choose` look at each row's payload before it is parsed.
 pub(super) fn skim<T>(
     request: &RouteNetlinkMessage,
-    is_wanted: impl Fn(&[u8]) -> bool,
+    choose: impl Fn(&[u8]) -> Skim,
     row: impl Fn(RouteNetlinkMessage) -> Option<T>,
 ) -> io::Result<Vec<T>> {
-    let socket = Socket::new(NETLINK_ROUTE)?;
     for _ in 0..DUMPS {
+        // A socket whose dump was stopped takes no other.
+        let socket = Socket::new(NETLINK_ROUTE)?;
         let mut rows = Vec::new();
         let mut each = |message| rows.extend(row(message));
-        if dump_once(&socket, request, &is_wanted, &mut each)? {
+        if dump_once(&socket, request, &choose, &mut each)? {
             return Ok(rows);
         }
     }
@@ -207,7 +217,7 @@ pub(super) fn skim<T>(
 fn dump_once(
     socket: &Socket,
     request: &RouteNetlinkMessage,
-    is_wanted: &dyn Fn(&[u8]) -> bool,
+    choose: &dyn Fn(&[u8]) -> Skim,
     each: &mut dyn FnMut(RouteNetlinkMessage),
 ) -> io::Result<bool> {
     let mut bytes = Vec::with_capacity(DUMP_PART);
@@ -225,9 +235,12 @@ fn dump_once(
             let aligned = (message.length() as usize).next_multiple_of(4);
             rest = raw.get(aligned..).unwrap_or_default();
             is_complete &= message.flags() & NLM_F_DUMP_INTR == 0;
-            let is_row = i32::from(message.message_type()) >= libc::NLMSG_MIN_TYPE;
-            if is_row && !is_wanted(message.payload()) {
-                continue;
+            if i32::from(message.message_type()) >= libc::NLMSG_MIN_TYPE {
+                match choose(message.payload()) {
+                    Skim::Parse => {}
+                    Skim::Skip => continue,
+                    Skim::Stop => return Ok(is_complete),
+                }
             }
             match read(raw)?.payload {
                 NetlinkPayload::InnerMessage(row) => each(row),

@@ -14,6 +14,7 @@ use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use netlink_sys::protocols::NETLINK_ROUTE;
 use rtnetlink::RouteMessageBuilder;
 
+use super::batch::Skim;
 use super::netlink::{Kernel, all, ask, first};
 use super::{batch, sys};
 use crate::error::Error;
@@ -129,15 +130,13 @@ pub(crate) async fn dump(
 pub(crate) struct RouteKey {
     pub(crate) destination: IpNet,
     pub(crate) table: u32,
-    pub(crate) protocol: RouteProtocol,
 }
 
 impl RouteKey {
     /// Reads the payload of a route message; `None` for another family than IPv4 and IPv6.
     fn read(payload: &[u8]) -> Option<Self> {
         // `struct rtmsg`.
-        let (&[family, length, _, _, table, protocol, ..], attributes) =
-            payload.split_first_chunk::<12>()?;
+        let (&[family, length, _, _, table, ..], attributes) = payload.split_first_chunk::<12>()?;
         // A default route has no destination attribute.
         let mut address = match i32::from(family) {
             libc::AF_INET => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
@@ -158,7 +157,6 @@ impl RouteKey {
         Some(Self {
             destination: IpNet::new(address, length).ok()?,
             table,
-            protocol: protocol.into(),
         })
     }
 }
@@ -170,13 +168,70 @@ impl RouteKey {
 pub(crate) fn dump_matching(
     is_wanted: impl Fn(RouteKey) -> bool,
 ) -> Result<Vec<RouteMessage>, Error> {
-    let request = RouteNetlinkMessage::GetRoute(query(AddressFamily::Unspec));
-    let is_wanted = |payload: &[u8]| RouteKey::read(payload).is_some_and(&is_wanted);
+    skim(AddressFamily::Unspec, |route| {
+        if is_wanted(route) {
+            Skim::Parse
+        } else {
+            Skim::Skip
+        }
+    })
+}
+
+/// Returns the routes that overlap `prefixes`, which are all of one IP version.
+///
+/// For IPv4, the dump ends once the main table has passed them, which spares most of a BGP table.
+/// It then lacks the tables for which [`follows_main`] is true.
+pub(crate) fn overlapping(prefixes: &[IpNet]) -> Result<Vec<RouteMessage>, Error> {
+    let Some(last) = prefixes.iter().map(IpNet::broadcast).max() else {
+        return Ok(Vec::new());
+    };
+    let family = match last {
+        IpAddr::V4(_) => AddressFamily::Inet,
+        IpAddr::V6(_) => AddressFamily::Inet6,
+    };
+    let mut found = skim(family, |RouteKey { destination, table }| {
+        let overlaps = |prefix: &IpNet| {
+            prefix.contains(&destination.network()) || destination.contains(&prefix.network())
+        };
+        let is_main = table == u32::from(RouteHeader::RT_TABLE_MAIN);
+        if prefixes.iter().any(overlaps) {
+            Skim::Parse
+        } else if is_main && last.is_ipv4() && destination.network() > last {
+            Skim::Stop
+        } else {
+            Skim::Skip
+        }
+    })?;
+    // For a family that it lacks, the kernel dumps the routes of all others.
+    found.retain(|route| route.header.address_family == family);
+    Ok(found)
+}
+
+/// Whether a dump has this IPv4 table after the main one. The kernel lists tables by the low byte
+/// of their number, the newest first (`inet_dump_fib`), and the routes of each by address.
+pub(crate) fn follows_main(table: u32) -> bool {
+    table % 256 > u32::from(RouteHeader::RT_TABLE_MAIN)
+}
+
+/// Returns the routes that match the table and the protocol of `filter`. The kernel skips the
+/// others, which may be many.
+pub(crate) async fn dump_filtered(filter: RouteMessage) -> Result<Vec<RouteMessage>, Error> {
+    let kernel = Kernel::strict()?;
+    let request = || kernel.handle.route().get(filter.clone()).execute();
+    all("routes", "list", request).await
+}
+
+fn skim(
+    family: AddressFamily,
+    choose: impl Fn(RouteKey) -> Skim,
+) -> Result<Vec<RouteMessage>, Error> {
+    let request = RouteNetlinkMessage::GetRoute(query(family));
+    let choose = |payload: &[u8]| RouteKey::read(payload).map_or(Skim::Skip, &choose);
     let route = |row| match row {
         RouteNetlinkMessage::NewRoute(route) => Some(route),
         _ => None,
     };
-    batch::skim(&request, is_wanted, route).map_err(|error| Error::kernel("routes", "list", &error))
+    batch::skim(&request, choose, route).map_err(|error| Error::kernel("routes", "list", &error))
 }
 
 fn query(family: AddressFamily) -> RouteMessage {

@@ -152,6 +152,32 @@ fn only_a_routing_rule_takes_the_whole_range_from_a_host_without_a_bridge_addres
     })
 }
 
+/// The router's dump of routes ends early in the main table, and the kernel lists a few tables
+/// after that one.
+#[test]
+fn an_overlap_is_found_in_every_table_beside_routes_beyond_the_range() -> Result<()> {
+    scenario(|fabric| {
+        let mut hosts = [fabric.host("host1")?];
+        hosts[0].netns().ip("route add 203.0.113.0/24 dev eth0")?;
+        mesh(&mut hosts, &[])?;
+        let [host] = &hosts;
+        let netns = host.netns();
+        for table in [100, 254, 510, 511, 65_535] {
+            let route = format!("10.47.255.0/24 dev eth0 table {table}");
+            netns.ip(&format!("rule add fwmark 7 lookup {table}"))?;
+            netns.ip(&format!("route add {route}"))?;
+            deadline::until_true(&route, LIMIT, || {
+                let mut all = in_status(host)?.into_iter();
+                Ok(all.any(|one| one.code == Code::RouteOverlap))
+            })?;
+            netns.ip(&format!("route del {route}"))?;
+            netns.ip(&format!("rule del fwmark 7 lookup {table}"))?;
+            wait_ended(host, Code::RouteOverlap)?;
+        }
+        Ok(())
+    })
+}
+
 #[test]
 fn a_rule_that_no_lookup_shows_is_an_error_while_it_costs_packets() -> Result<()> {
     scenario(|fabric| {

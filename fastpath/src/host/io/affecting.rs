@@ -1,20 +1,22 @@
 //! Reads the routes of the host that affect containers.
 
 use netlink_packet_route::route::{RouteHeader, RouteMessage, RouteType};
+use netlink_packet_route::rule::RuleAttribute;
 
 use super::ranges;
 use crate::error::Error;
 use crate::host::Needs;
 use crate::host::routes::HostRoute;
 use crate::io::netlink::{Kernel, all};
-use crate::io::routes::{destination, device, dump_matching, interface};
+use crate::io::routes::{destination, device, dump_matching, follows_main, interface, overlapping};
 use crate::link::io::observe::address_of;
+use crate::vip::io::routes::all_rules;
 
 /// Reads the routes that can affect packets for containers, from all tables except `local`. Weft's
 /// own routes for the container ranges are left out, or they would be reported as overlaps. So
 /// are `throw` routes, which only pass the lookup on to the next table.
 pub(super) async fn affecting(kernel: &Kernel, needs: &Needs) -> Result<Vec<HostRoute>, Error> {
-    let messages = dump_matching(|route| needs.is_affected_by(route.destination))?;
+    let messages = dump(kernel, needs).await?;
     let addresses = all("addresses", "list", || {
         kernel.handle.address().get().execute()
     })
@@ -38,4 +40,16 @@ pub(super) async fn affecting(kernel: &Kernel, needs: &Needs) -> Result<Vec<Host
         .filter(|message| message.header.kind != RouteType::Throw)
         .filter_map(route)
         .collect())
+}
+
+/// Takes the short dump, unless it would lack a table that a rule names.
+async fn dump(kernel: &Kernel, needs: &Needs) -> Result<Vec<RouteMessage>, Error> {
+    let is_lacking = |table: u32| follows_main(table) && table != u32::from(libc::RT_TABLE_LOCAL);
+    let rules = all_rules(kernel).await?;
+    let mut attributes = rules.iter().flat_map(|rule| &rule.attributes);
+    if attributes.any(|one| matches!(one, RuleAttribute::Table(table) if is_lacking(*table))) {
+        return dump_matching(|route| needs.is_affected_by(route.destination));
+    }
+    let (ipv4, ipv6): (Vec<_>, Vec<_>) = needs.prefixes().partition(|one| one.addr().is_ipv4());
+    Ok([overlapping(&ipv4)?, overlapping(&ipv6)?].concat())
 }

@@ -5,9 +5,8 @@
 //! case. (It does load the module, as it would for the first real request.)
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use netlink_packet_route::AddressFamily;
 use netlink_packet_route::link::{InfoData, InfoKind, InfoVeth, LinkAttribute};
 use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteMetric, RouteType};
 use rtnetlink::{LinkMessageBuilder, LinkUnspec};
@@ -150,16 +149,13 @@ impl Inspector<'_> {
     }
 
     async fn default_mtu(&self) -> Result<Option<(u32, Underlay)>, Error> {
-        let mut defaults = routes::dump_matching(|route| route.destination.prefix_len() == 0)?;
-        defaults.retain(routes::is_default);
-        for (family, underlay) in [
-            (AddressFamily::Inet, Underlay::V4),
-            (AddressFamily::Inet6, Underlay::V6),
+        for (any, underlay) in [
+            (IpAddr::from(Ipv4Addr::UNSPECIFIED), Underlay::V4),
+            (IpAddr::from(Ipv6Addr::UNSPECIFIED), Underlay::V6),
         ] {
-            for route in &defaults {
-                if route.header.address_family == family
-                    && let Some(mtu) = self.route_mtu(route).await?
-                {
+            let found = routes::overlapping(&[any.into()])?;
+            for route in found.iter().filter(|route| routes::is_default(route)) {
+                if let Some(mtu) = self.route_mtu(route).await? {
                     return Ok(Some((mtu, underlay)));
                 }
             }

@@ -22,8 +22,8 @@ use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use super::ranges;
 use crate::error::Error;
 use crate::firewall::leaks::LeakFilter;
-use crate::io::netlink::{Kernel, all, ask};
-use crate::io::routes::destination;
+use crate::io::netlink::{Kernel, ask};
+use crate::io::routes::{destination, dump_filtered};
 use crate::names::BridgeName;
 use crate::pipeline::{RULE_LEAKS, leak_routes_of, route_marks_of};
 use crate::vip::io::routes::{all_rules, family};
@@ -93,14 +93,12 @@ async fn write_routes(
     Ok(())
 }
 
-/// Returns the destinations in one table. The kernel skips the others, which may be large.
+/// Returns the destinations in one table.
 async fn read_table(table: u32) -> Result<BTreeSet<IpNet>, Error> {
-    let kernel = Kernel::strict()?;
     let table = RouteAttribute::Table(table);
     let mut query = RouteMessage::default();
     query.attributes.push(table.clone());
-    let request = || kernel.handle.route().get(query.clone()).execute();
-    let routes = all("routes", "list", request).await?;
+    let routes = dump_filtered(query).await?;
     let ours = routes.iter().filter(|one| one.attributes.contains(&table));
     Ok(ours.filter_map(destination).collect())
 }

@@ -24,7 +24,7 @@ use netlink_packet_route::route::{
 use crate::error::Error;
 use crate::host::Needs;
 use crate::io::netlink::{Kernel, ask};
-use crate::io::routes::{destination, dump_matching};
+use crate::io::routes::{destination, dump_filtered};
 use crate::io::sys;
 use crate::names::BridgeName;
 use crate::pipeline::{BRIDGE_BITS, route_marks_of};
@@ -92,7 +92,7 @@ fn halves(range: &IpNet) -> impl Iterator<Item = IpNet> + use<> {
     range.subnets(range.prefix_len() + 1).into_iter().flatten()
 }
 
-/// Removes the routes of all other ranges than these. This dumps all routes of the host.
+/// Removes the routes of all other ranges than these.
 pub(super) async fn retain(
     kernel: &Kernel,
     bridge: &BridgeName,
@@ -106,7 +106,10 @@ pub(super) async fn retain(
             && is_ours(route, bridge)
             && destination(route).is_some_and(|to| !wanted.contains(&to))
     };
-    let found = dump_matching(|route| route.protocol == RouteProtocol::Kernel)?;
+    let mut filter = RouteMessage::default();
+    filter.header.table = RouteHeader::RT_TABLE_MAIN;
+    filter.header.protocol = RouteProtocol::Kernel;
+    let found = dump_filtered(filter).await?;
     for route in found.into_iter().filter(is_obsolete) {
         remove(kernel, route).await?;
     }
