@@ -109,7 +109,7 @@ pub use link::desired::{ContainerPort, Desired, Sleeve};
 pub use link::fdb::{
     ChangedRemotes, Entry, EntryChanges, Fdb, Hop, Remote, RemoteId, Uplink, sources,
 };
-pub use link::io::bridge_netfilter::check_bridge_netfilter;
+pub use link::io::bridge_netfilter::{check_bridge_netfilter, sees_bridged_packets};
 pub use link::io::fdb::{Dump, KernelEntries};
 pub use link::plan::{Plan, obstacles, plan};
 pub use names::{BridgeName, PortId};

@@ -73,17 +73,17 @@ base_chains! {
     POLICY_FRAMES_IN = Bridge "policy", Prerouting filter -200,
         "Policies for frames on containers' other ports";
     LATCH_UNICAST = Bridge "_latch", Prerouting filter 400,
-        "Marks frames to the bridge's address, which its tc filters would otherwise drop";
+        "With `br_netfilter`, marks frames to the bridge's address, which DNAT may divert";
     PORTS_TO_HOST = Bridge "", Input filter -300,
         "Limits DNS queries, and drops link-local frames";
     LATCH_ARRIVAL = Bridge "_latch", Input filter 400,
-        "The same for other frames for this host";
+        "Marks frames for this host, which the bridge's tc filter would otherwise drop";
     POLICY_FRAMES = Bridge "policy", Forward filter -200,
         "Policies for broadcasts and for frames that are not IP";
 
     // A packet enters the IP stack. Conntrack has priority -200, and ordinary DNAT has -100.
     LATCH_UNMARK = Inet "_latch", Prerouting filter -450,
-        "Clears that mark";
+        "Without `br_netfilter`, clears that mark";
     FILTER_PREROUTING = Inet "", Prerouting filter -300,
         "Drops loopback addresses from containers, and containers' addresses from NICs";
     SECONDARY_PACKETS = Inet "other", Prerouting filter -300,

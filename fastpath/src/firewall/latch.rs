@@ -8,15 +8,15 @@
 //!
 //! ```text
 //! table bridge weft_latch-<bridge> {
-//!   chain prerouting  { ether daddr <bridge> meta mark & <judged> vmap @arrive }
-//!   chain input       { iifname <our ports> goto upward }     # also all ARP and ICMPv6
+//!   chain prerouting  { ether daddr <bridge> meta mark & <judged> vmap @arrive }   # br_netfilter
+//!   chain input       { iifname <our ports> goto upward }     # also all unicast, ARP and ICMPv6
 //!   chain upward      { meta mark & <judged> vmap @arrive; drop }
 //!   chain arrive      { meta mark 0 meta mark set <arrived>; accept }
 //!   chain postrouting { oifname <our ports> meta mark & <judged> vmap @leave }     # for ports
 //!   chain leave       { meta mark set meta mark | <judged> accept }
 //! }
 //! table inet weft_latch-<bridge> {
-//!   chain prerouting  { meta mark <arrived> meta mark set 0 }
+//!   chain prerouting  { meta mark <arrived> meta mark set 0 }                        # without it
 //!   chain input       { meta mark <arrived> goto confirm }                         # for ports
 //!   chain postrouting {
 //!     oifname <bridge> meta mark & <judged> vmap @leave
@@ -39,6 +39,8 @@
 //! **DNAT within the bridge,** as by kube-proxy, may leave by the bridge itself before any
 //! `postrouting`: `br_netfilter` sends it that way while it resolves the neighbour. So a frame to
 //! the bridge's address is marked in `prerouting` already.
+//!
+//! Every packet pays for each base chain, so each `prerouting` is there only where it can match.
 
 pub(super) mod new_ports;
 pub(super) mod programs;
@@ -74,6 +76,8 @@ pub(super) const FAMILIES: [Family; 2] = [Family::Bridge, Family::Inet];
 pub struct Latch {
     /// The MAC address of the bridge.
     mac: MacAddr,
+    /// Whether `br_netfilter` takes the bridge's IPv4 and its IPv6 packets.
+    netfilter: [bool; 2],
     /// Whether a rule restricts the frames between the bridge's ports.
     pub(super) covers_ports: bool,
     /// Whether the checksums of containers' fragments must be complete before policies judge them.
@@ -83,14 +87,20 @@ pub struct Latch {
 }
 
 impl Latch {
-    /// Returns the latch for these rules.
-    pub fn new(mac: MacAddr, rules: &HostRules, enforcement: &Enforcement) -> Self {
+    /// Returns the latch for these rules. `netfilter` is from [`crate::sees_bridged_packets`].
+    pub fn new(
+        mac: MacAddr,
+        netfilter: [bool; 2],
+        rules: &HostRules,
+        enforcement: &Enforcement,
+    ) -> Self {
         let has_policies = enforcement.is_protected();
         // In an encrypted cluster, only the source filter keeps VXLAN within the trusted subnets.
         let has_plaintext = rules.vxlan_interfaces.is_some() && !rules.leaks.ranges.is_empty();
         let others = rules.gateway_checks.keys().filter(|_| has_policies);
         Self {
             mac,
+            netfilter,
             covers_ports: has_policies || has_plaintext,
             completes_checksums: has_policies,
             others: others.cloned().collect(),
@@ -101,6 +111,7 @@ impl Latch {
     pub(super) fn plan_closed(family: Family, bridge: &BridgeName) -> Vec<TableChange> {
         let bare = Self {
             mac: MacAddr::ZERO,
+            netfilter: [false; 2],
             covers_ports: false,
             completes_checksums: false,
             others: BTreeSet::new(),
@@ -155,16 +166,19 @@ impl Latch {
             let rule = Rule::new("to this host").starts_with(IIFNAME, prefix);
             rule.goto(UPWARD)
         });
-        // Another program may have added a port, whose machine must find the bridge's address.
-        let resolution = [
+        // Another program may have added a port, whose machine must find and reach the bridge.
+        let to_bridge = || Rule::new("to the bridge").eq(ETHER_DADDR, self.mac.octets());
+        let foreign = [
+            to_bridge(),
             Rule::new("ARP").meta_protocol(ARP),
             Rule::new("ICMPv6").meta_protocol(IPV6).l4proto(ICMPV6),
         ];
-        let input = input.chain(resolution.map(|rule| through(rule, ARRIVE)));
+        let input = input.chain(foreign.map(|rule| through(rule, ARRIVE)));
         table.add_chain("input", pipeline::LATCH_ARRIVAL.with(input.collect()));
-        let to_bridge = Rule::new("to the bridge").eq(ETHER_DADDR, self.mac.octets());
-        let prerouting = vec![through(to_bridge, ARRIVE)];
-        table.add_chain("prerouting", pipeline::LATCH_UNICAST.with(prerouting));
+        if self.netfilter.contains(&true) {
+            let prerouting = vec![through(to_bridge(), ARRIVE)];
+            table.add_chain("prerouting", pipeline::LATCH_UNICAST.with(prerouting));
+        }
         table.add_chain(UPWARD, or_drop(ARRIVE));
         let arrive = vec![
             Rule::new("unmarked").mark(0).mark_set(MARK_ARRIVED).build(),
@@ -184,8 +198,10 @@ impl Latch {
 
     fn add_packet_rules(&self, table: &mut Table, bridge: &BridgeName) {
         let arrived = || Rule::new("from the bridge").mark(MARK_ARRIVED);
-        let prerouting = vec![arrived().mark_set(0).build()];
-        table.add_chain("prerouting", pipeline::LATCH_UNMARK.with(prerouting));
+        if self.netfilter.contains(&false) {
+            let prerouting = vec![arrived().mark_set(0).build()];
+            table.add_chain("prerouting", pipeline::LATCH_UNMARK.with(prerouting));
+        }
         if self.covers_ports {
             let input = vec![arrived().goto(CONFIRM)];
             table.add_chain("input", pipeline::LATCH_INPUT.with(input));

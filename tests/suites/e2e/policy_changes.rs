@@ -153,17 +153,9 @@ fn while_policies_change_nothing_passes_or_fails_that_should_not() -> Result<()>
             });
         }
 
-        // A host's first policy gives each port a qdisc, and the kernel drops frames while it adds
-        // one. No later change may drop any.
-        let mut objects = cluster(&addresses);
-        for first in 0..3 {
-            objects.policies = Situation::new(first, &addresses).policies;
-            enforce(&hosts, &objects)?;
-        }
-        objects = cluster(&addresses);
-        enforce(&hosts, &objects)?;
-        // Neighbours find each other before the first rule that counts.
+        // Neighbours find each other before the first rule.
         deadline::pause(Duration::from_secs(1));
+        let mut objects = cluster(&addresses);
         let mut epochs = vec![Epoch {
             begin: deadline::now(),
             end: deadline::now(),

@@ -51,14 +51,10 @@ impl OtherFirewalls {
                 legacy.push(legacy_table(family, name)?);
             }
         }
-        let is_on = |prefix| {
-            let path = format!("/proc/sys/net/bridge/bridge-nf-call-{prefix}tables");
-            std::fs::read_to_string(path).is_ok_and(|value| value.trim() == "1")
-        };
         Ok(Self {
             generation: Ruleset::generation(),
             legacy,
-            netfilter: ["ip", "ip6"].map(is_on),
+            netfilter: crate::sees_bridged_packets(false),
         })
     }
 

@@ -6,6 +6,9 @@
 //! change a port. A container's fragments therefore take a detour through an `ifb` device without
 //! offloads, which completes them first.
 //!
+//! **A port drops frames while the kernel adds a qdisc to it.** So a port gets an empty one before
+//! it carries traffic, and a first policy adds only filters.
+//!
 //! **The `bandwidth` plugin** runs after ours, and fails if the port has a qdisc. So a port that a
 //! CNI runtime has attached gets its filters only after [`CHAIN_TIME`], and `new_ports` takes its
 //! fragments meanwhile. If the plugin adds an `ingress` qdisc, that ends the wait, and is replaced
@@ -80,20 +83,35 @@ impl Filters {
     }
 
     /// Whether the filters must be compared with the kernel, although no interface has changed.
-    pub fn is_due(&self, latch: &Latch, now: Instant) -> bool {
-        let has_waited = self.waiting.values().any(|until| *until <= now);
-        self.latch.as_ref() != Some(latch) || (latch.covers_ports && has_waited)
+    pub fn is_due(&self, latch: &Latch) -> bool {
+        self.latch.as_ref() != Some(latch)
     }
 
     /// Leaves a new port to the rest of its CNI chain for a while.
     pub fn wait_for_chain(&mut self, host_veth: String, now: Instant) {
-        if self.latch.as_ref().is_some_and(|latch| !latch.covers_ports) {
-            self.waiting.retain(|_, until| now < *until);
-        }
         self.waiting.insert(host_veth, now + CHAIN_TIME);
         if self.detour.is_some() && self.write_new_ports().is_err() {
             self.latch = None;
         }
+    }
+
+    /// Adds the filters of the ports whose CNI chain has had its time. A failure, as at a port with
+    /// another program's qdisc, is left to the next comparison.
+    pub async fn end_waits(&mut self, now: Instant) {
+        let ended = Vec::from_iter(self.waiting.extract_if(.., |_, until| *until <= now));
+        if ended.is_empty() || !self.covers_ports() {
+            return;
+        }
+        for (host_veth, _) in ended {
+            self.add_container(&host_veth).await;
+        }
+        if self.latch.is_some() && self.write_new_ports().is_err() {
+            self.latch = None;
+        }
+    }
+
+    fn covers_ports(&self) -> bool {
+        self.latch.as_ref().is_some_and(|latch| latch.covers_ports)
     }
 
     fn write_new_ports(&mut self) -> Result<(), Error> {
@@ -106,17 +124,25 @@ impl Filters {
         Ok(())
     }
 
-    /// Adds the filters of a container that has just been attached, if its neighbours have them.
-    /// A failure is left to the next comparison.
+    /// Gives a container that has just been attached its qdisc, and the filters if its neighbours
+    /// have them. A failure is left to the next comparison.
     pub async fn add_container(&mut self, host_veth: &str) {
-        let is_needed = self.latch.as_ref().is_some_and(|latch| latch.covers_ports);
-        if is_needed
-            && self
-                .add(host_veth, Role::Port(self.detour), None)
-                .await
-                .is_err()
-        {
+        if !self.covers_ports() {
+            return self.prepare(host_veth).await;
+        }
+        let result = self.add(host_veth, Role::Port(self.detour), None).await;
+        if result.is_err() {
             self.latch = None;
+        }
+    }
+
+    /// Gives a port an empty qdisc. A failure matters only once the port needs filters, and is
+    /// reported then.
+    async fn prepare(&mut self, name: &str) {
+        if let Some(index) = self.index(name)
+            && self.device(name, index).add_clsact().await.is_ok()
+        {
+            self.written.insert(index, Role::Foreign);
         }
     }
 
@@ -134,15 +160,9 @@ impl Filters {
 
     /// Adds the missing filters, continuing after errors. Call it after [`Self::remove_obsolete`],
     /// once the latch's tables mark the frames.
-    pub async fn add_missing(
-        &mut self,
-        latch: &Latch,
-        links: &Desired,
-        now: Instant,
-    ) -> Vec<Error> {
+    pub async fn add_missing(&mut self, latch: &Latch, links: &Desired) -> Vec<Error> {
         self.latch = Some(latch.clone());
         let mut errors = Vec::new();
-        self.waiting.retain(|_, until| now < *until);
         self.detour = None;
         if latch.completes_checksums {
             match self.keep_detour().await {
@@ -160,6 +180,12 @@ impl Filters {
                 errors.extend(self.add(&name, role, qdisc.copied()).await.err());
             } else if qdisc.is_some() && self.add(&name, role, qdisc.copied()).await.is_ok() {
                 self.waiting.remove(&name);
+            }
+        }
+        for uplink in UplinkPort::ALL.map(|port| self.bridge.uplink(port)) {
+            let has_qdisc = |index| qdiscs.contains_key(&index);
+            if !latch.covers_ports && !self.index(&uplink).is_some_and(has_qdisc) {
+                self.prepare(&uplink).await;
             }
         }
         errors.extend(self.write_new_ports().err());
@@ -286,8 +312,8 @@ impl Filters {
         device.write(filter).await
     }
 
-    /// Sets the `ifb` device up, and returns its index. It is not in our link group, because Weft
-    /// 0.1 would delete it after a rollback, and so drop all fragments.
+    /// Sets the `ifb` device up, and returns its index. It is not in our link group, because after
+    /// a rollback, `weft doctor` would advise deleting it, which drops all fragments.
     async fn keep_detour(&self) -> Result<u32, Error> {
         let name = self.bridge.detour();
         let links = self.kernel.handle.link();

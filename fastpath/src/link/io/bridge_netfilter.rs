@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Once;
 
 use crate::error::Error;
+use crate::io::settings;
 
 /// The module's sysctl directory, which exists only while it is loaded.
 const SETTINGS: &str = "/proc/sys/net/bridge";
@@ -21,6 +22,15 @@ pub fn check_bridge_netfilter() -> Result<(), Error> {
                  not loaded: run `modprobe br_netfilter`, and add it to /etc/modules-load.d to \
                  load it at boot";
     Err(Error::refused("policies and services", cause))
+}
+
+/// Returns whether the firewall sees the IPv4 and the IPv6 packets that a bridge forwards.
+/// `is_requested` is the bridge's own option.
+pub fn sees_bridged_packets(is_requested: bool) -> [bool; 2] {
+    ["iptables", "ip6tables"].map(|tables| {
+        let for_all = settings::read::<u8>(&format!("net/bridge/bridge-nf-call-{tables}"));
+        for_all.is_some_and(|for_all| for_all != 0 || is_requested)
+    })
 }
 
 /// Loads `br_netfilter` if it is missing, and returns whether it is now loaded.

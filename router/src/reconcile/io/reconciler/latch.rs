@@ -1,7 +1,10 @@
 //! Keeps the latch, which closes the bridge while a flush has removed our nftables tables.
 
 use tokio::time::Instant;
-use weft_fastpath::{Component, ContainerLink, Error, Fastpath, Filters, Latch, PortId, Problems};
+use weft_fastpath::{
+    Component, ContainerLink, Error, Fastpath, Filters, Latch, PortId, Problems,
+    sees_bridged_packets,
+};
 
 use crate::reconcile::{Changed, DesiredKernel};
 
@@ -18,12 +21,14 @@ pub(super) async fn keep(
     if host.enforcement.is_inherited() {
         return;
     }
-    let latch = Latch::new(host.links.mac, &host.rules, &host.enforcement);
+    let netfilter = sees_bridged_packets(host.links.netfilter);
+    let latch = Latch::new(host.links.mac, netfilter, &host.rules, &host.enforcement);
     let now = Instant::now().into_std();
     let Fastpath {
         firewall, filters, ..
     } = fastpath;
-    let compares = changed.links || filters.is_due(&latch, now);
+    filters.end_waits(now).await;
+    let compares = changed.links || filters.is_due(&latch);
     if !compares && !wrote_tables {
         return;
     }
@@ -33,10 +38,7 @@ pub(super) async fn keep(
         return report(vec![error], problems);
     }
     match firewall.open_latch(&latch) {
-        Ok(true) if compares => report(
-            filters.add_missing(&latch, &host.links, now).await,
-            problems,
-        ),
+        Ok(true) if compares => report(filters.add_missing(&latch, &host.links).await, problems),
         Ok(_) => {}
         Err(error) => problems.set(Component::Latch, [error]),
     }
