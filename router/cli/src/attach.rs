@@ -60,7 +60,7 @@ pub(super) fn attach(context: &mut Context<'_>, arguments: Attach) -> Result<Exi
         .map_err(|error| typed.explain(error))?;
 
     if let Some(resolver) = resolver
-        && status(context).is_some_and(|status| status.dns.is_some())
+        && answers_names(context)
         && let Err(error) = resolver.write()
     {
         // Not fatal: the container is already attached.
@@ -94,6 +94,15 @@ fn with_hint(error: NetnsError, name: &str) -> ApiError {
         "{error}; for a Docker container, pass `pid:$(docker inspect -f '{{{{.State.Pid}}}}' \
          {name})`"
     ))
+}
+
+/// Whether the router's DNS server works. The status says so too, but grows with the host, and is
+/// needed only for a router of 0.1.
+fn answers_names(context: &Context<'_>) -> bool {
+    if let Ok(Response::DockerHost(host)) = context.client.call(&Request::DockerHost) {
+        return host.has_dns;
+    }
+    status(context).is_some_and(|status| status.dns.is_some())
 }
 
 /// Returns the status for a step that can do without it.

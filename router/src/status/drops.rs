@@ -307,9 +307,9 @@ impl ByContainer {
             let Some(tallies) = observed.drops.by_link.get(&attachment.key) else {
                 continue;
             };
+            let name = attachment.shown(settings).display_name();
             for (reason, count) in tallies {
-                let name = attachment.shown(settings).display_name();
-                tally(&mut all, (name, *reason), *count);
+                tally(&mut all, (name.clone(), *reason), *count);
             }
         }
 

@@ -327,17 +327,18 @@ impl Pair<'_> {
             // This sends gratuitous ARP even if the address stays the same.
             settings = settings.address(link.mac.octets().to_vec());
         }
-        let settings = settings
-            .append_extra_attribute(devconf(ARP_NOTIFY, 1))
-            .build();
         let mut steps = vec![Step::new(
             inner(name),
             "set the MAC address and the MTU of",
-            (NewLink(settings), 0),
+            (NewLink(settings.build()), 0),
         )];
         steps.extend(old_address_steps(link, index, &found));
         steps.extend(address_steps(link, index, &found));
         steps.extend([set_up(name), set_up("lo")]);
+        // Before `up`, this would cost one more broadcast than `announce` needs.
+        let notify = named(name).append_extra_attribute(devconf(ARP_NOTIFY, 1));
+        let notify = (NewLink(notify.build()), 0);
+        steps.push(Step::new(inner(name), "set arp_notify on", notify));
         // The kernel accepts routes only on an interface that is up.
         steps.extend(routes?);
         Batches::through(netlink)
