@@ -180,6 +180,16 @@ pub(crate) fn wait_tables(cluster: &Cluster<'_>, before: &[BTreeSet<String>]) ->
     })
 }
 
+/// The baseline must not advise deleting an interface that this build's tc filters still use.
+pub(crate) fn no_leftovers(cluster: &Cluster<'_>) -> Result<()> {
+    for host in &cluster.hosts {
+        let said = host.weft(&["doctor", "-o", "json"])?.stdout;
+        ensure!(said.contains("leftovers"), "{said}");
+        ensure!(!said.contains("leftover-interface"), "{said}");
+    }
+    Ok(())
+}
+
 pub(crate) fn wait_unchanged<T: PartialEq + Debug>(
     what: &str,
     before: &[T],

@@ -57,7 +57,8 @@ fn switch_versions(
             .with_context(|| format!("in step {number}, with {}", cluster.describe()))?;
     }
     traffic.finish()?;
-    checks::wait_tables(&cluster, &tables).context("after the rollback")
+    checks::wait_tables(&cluster, &tables).context("after the rollback")?;
+    checks::no_leftovers(&cluster).context("after the rollback")
 }
 
 fn take_step(
