@@ -67,6 +67,7 @@ impl Network {
         DockerNetwork {
             name: network_name(&self.name),
             is_private: !pools.any(|pool| pool.subnet.parse().is_ok_and(is_range)),
+            is_internal: self.is_internal,
             pool: None,
         }
     }

@@ -12,6 +12,9 @@
 //! overlay, nor a connection that DNAT has translated, as to a published port. An address of the
 //! overlay that no known container has is on no network.
 //!
+//! A container whose networks are all internal reaches nothing else but the hosts. It has no route
+//! to the outside, but with `CAP_NET_RAW` it needs none.
+//!
 //! A connection must pass this rule and the policies, so a policy can only narrow a network.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,6 +24,7 @@ use std::sync::Arc;
 use ipnet::IpNet;
 
 use crate::blocks::{Block, LINK_LOCAL};
+use crate::evaluate::DNS_ADDRESS;
 use crate::model::Direction;
 
 /// The network of an address, and those of its container.
@@ -34,6 +38,8 @@ pub struct Membership {
     pub networks: BTreeSet<String>,
     /// Whether all of them are private.
     pub is_confined: bool,
+    /// Whether all of them are internal.
+    pub is_internal: bool,
 }
 
 /// Who is on which network.
@@ -75,7 +81,11 @@ impl Networks {
         {
             return None;
         }
-        if let Some(from) = from.filter(|from| from.is_confined && self.is_container(server)) {
+        let is_host = self.hosts.contains(&server) || server == DNS_ADDRESS;
+        let is_outside = !is_host && !server.is_multicast();
+        if let Some(from) = from.filter(|from| from.is_confined)
+            && (self.is_container(server) || (from.is_internal && is_outside))
+        {
             let names = from.networks.iter().map(|name| format!("network {name}"));
             return Some((Direction::Egress, Vec::from_iter(names).join(", ")));
         }

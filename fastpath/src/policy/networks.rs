@@ -15,6 +15,10 @@
 //!   ip daddr @servers-<hash>-4 return        # the addresses on a network; a rule for each
 //!   ip daddr != @servers-<hash>-4 goto foreign-egress-4-to    # and this one for the last
 //! }
+//! chain internal-egress-4-to {               # precedes that chain, if the networks are internal
+//!   pkttype host ip daddr != @hosts-4 counter goto deny-egress-4-to
+//!   goto foreign-egress-4-to
+//! }
 //! chain foreign-ingress-4-to {
 //!   ct status dnat return                    # a VIP or a published port
 //!   ip saddr @hosts-4 return
@@ -47,7 +51,7 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use weft_nftables::ether_type::{ARP, IPV4, IPV6};
 use weft_nftables::field::OIFNAME;
-use weft_nftables::{Chain, Element, Elements, IpVersion, Rule, Set, Table, status};
+use weft_nftables::{Chain, Element, Elements, IpVersion, Rule, RuleBuilder, Set, Table, status};
 use weft_policy::{Block, Direction, Membership, Networks, ranges};
 use weft_problem::DropReason;
 
@@ -97,6 +101,14 @@ pub(super) struct Layout {
     /// The hash of each network that has sets here, by its name.
     hashes: BTreeMap<String, String>,
     has_shared: bool,
+}
+
+/// The networks to which a port is kept in one direction.
+#[derive(PartialEq, Eq, PartialOrd, Ord, Hash)]
+struct Reach<'a> {
+    hashes: Vec<&'a str>,
+    /// Whether it is also kept from what lies outside the overlay.
+    is_internal: bool,
 }
 
 /// The elements for one address, each with the name of its set.
@@ -176,10 +188,10 @@ impl Layout {
 
         for direction in Direction::ALL {
             // Containers that may connect to the same networks share their chains.
-            let mut sharing = BTreeMap::<Vec<&str>, Vec<IpAddr>>::new();
+            let mut sharing = BTreeMap::<Reach<'_>, Vec<IpAddr>>::new();
             for port in networks.private.values() {
-                if let Some(hashes) = self.allowed(&port.membership, direction) {
-                    sharing.entry(hashes).or_default().extend(&port.addresses);
+                if let Some(reach) = self.reach(&port.membership, direction) {
+                    sharing.entry(reach).or_default().extend(&port.addresses);
                 }
             }
             for kind in PacketKind::ALL {
@@ -188,14 +200,18 @@ impl Layout {
         }
     }
 
-    /// Returns the hashes of the networks to which a port is kept; `None` if it is not.
-    fn allowed(&self, member: &Membership, direction: Direction) -> Option<Vec<&str>> {
+    /// Returns the networks to which a port is kept; `None` if it is not.
+    fn reach(&self, member: &Membership, direction: Direction) -> Option<Reach<'_>> {
         let hash = |name| self.hashes.get(name).map(String::as_str);
         match direction {
-            Direction::Ingress => Some(Vec::from_iter(hash(&member.network))),
-            Direction::Egress if member.is_confined => {
-                Some(member.networks.iter().filter_map(hash).collect())
-            }
+            Direction::Ingress => Some(Reach {
+                hashes: Vec::from_iter(hash(&member.network)),
+                is_internal: false,
+            }),
+            Direction::Egress if member.is_confined => Some(Reach {
+                hashes: member.networks.iter().filter_map(hash).collect(),
+                is_internal: member.is_internal,
+            }),
             Direction::Egress => None,
         }
     }
@@ -308,10 +324,10 @@ fn edit(table: &mut Table, elements: Vec<(String, Element)>, change: fn(&mut Ele
 }
 
 /// Adds the map and the chains for one direction and kind of packet. `sharing` has the local
-/// addresses, by the hashes of the networks to which they are kept.
+/// addresses, by the networks to which they are kept.
 fn add_chains(
     table: &mut Table,
-    sharing: &BTreeMap<Vec<&str>, Vec<IpAddr>>,
+    sharing: &BTreeMap<Reach<'_>, Vec<IpAddr>>,
     direction: Direction,
     kind: PacketKind,
 ) {
@@ -319,32 +335,45 @@ fn add_chains(
     let other = kind.address(End::peer(direction));
     let rule = |comment: &str| Rule::new(comment).nfproto(ip);
 
+    let deny = |rule: RuleBuilder| rule.count_and_mark().goto(&denied::chain(direction, kind));
+    let denial = || rule(&format!("{} by a network", DropReason::PolicyDenied));
+
     let foreign = kind.name(&format!("foreign-{}", direction.as_str()));
     let rules = [
         rule("published").ct_status(status::DNAT).return_(),
         rule("a host").in_set(other, &ip.name(HOSTS)).return_(),
-        rule(&format!("{} by a network", DropReason::PolicyDenied))
-            .in_set(other, &ip.name(OVERLAY))
-            .count_and_mark()
-            .goto(&denied::chain(direction, kind)),
+        deny(denial().in_set(other, &ip.name(OVERLAY))),
     ];
     table.add_chain(&foreign, Chain::regular(rules));
+
+    let internal = kind.name(&format!("internal-{}", direction.as_str()));
+    if sharing.keys().any(|reach| reach.is_internal) {
+        // `br_netfilter` gives this type to every unicast frame.
+        let outward = denial().pkttype_host().not_in_set(other, &ip.name(HOSTS));
+        let rules = [deny(outward), rule("a group or a host").goto(&foreign)];
+        table.add_chain(&internal, Chain::regular(rules));
+    }
 
     let members = match direction {
         Direction::Ingress => clients,
         Direction::Egress => servers,
     };
     let mut chains = BTreeMap::new();
-    for (hashes, addresses) in sharing {
-        let name = kind.name(&format!("{}-{}", map(direction), hash(hashes)));
-        let mut sets = hashes.iter().map(|hash| members(hash, ip));
+    for (reach, addresses) in sharing {
+        let name = kind.name(&format!("{}-{}", map(direction), hash(reach)));
+        let next = if reach.is_internal {
+            &internal
+        } else {
+            &foreign
+        };
+        let mut sets = reach.hashes.iter().map(|hash| members(hash, ip));
         // Most containers have one network, and their chains then need only this rule.
         let mut stranger = rule("not on its network");
         if let Some(last) = sets.next_back() {
             stranger = stranger.not_in_set(other, &last);
         }
         let rules = sets.map(|set| rule("on its network").in_set(other, &set).return_());
-        let rules = rules.chain([stranger.goto(&foreign)]);
+        let rules = rules.chain([stranger.goto(next)]);
         table.add_chain(&name, Chain::regular(Vec::from_iter(rules)));
         let own = addresses.iter().filter(|own| IpVersion::of(**own) == ip);
         chains.extend(own.map(|own| (*own, name.clone())));

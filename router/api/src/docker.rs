@@ -74,6 +74,9 @@ pub struct DockerNetwork {
     pub name: String,
     /// Whether it takes connections only from its own containers.
     pub is_private: bool,
+    /// Whether it has no external access.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_internal: bool,
     /// The ID of its address pool, once a container has had an address from it.
     pub pool: Option<String>,
 }

@@ -43,7 +43,7 @@ pub struct Registration {
     /// Whether the container should get new clients.
     pub health: Health,
     /// Whether all networks of the container are internal. The router then forwards none of its DNS
-    /// queries.
+    /// queries and, on private networks, none of its packets.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_internal: bool,
     /// Whether `network` is private: it takes connections only from the containers on it. All other

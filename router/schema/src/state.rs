@@ -209,6 +209,8 @@ pub struct DockerNetwork {
     pub is_private: bool,
     #[prost(string, optional, tag = "3")]
     pub pool: Option<String>,
+    #[prost(bool, tag = "4")]
+    pub is_internal: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]

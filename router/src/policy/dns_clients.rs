@@ -45,8 +45,11 @@ impl DnsClients {
             // whose queries are not forwarded, unless it has a port on `docker_gwbridge`.
             let has_gateway = containers.gateway_check(attachment, others).is_some();
             Client {
-                is_internal: attachment.registration.is_internal
-                    || (attachment.awaits_docker() && !has_gateway),
+                is_internal: if attachment.awaits_docker() {
+                    !has_gateway
+                } else {
+                    attachment.registration.is_internal
+                },
                 addresses: attachment
                     .addresses
                     .iter()

@@ -153,6 +153,7 @@ impl NetworkTracker {
             is_private: true,
             networks: [LOST.to_owned()].into(),
             is_confined: true,
+            is_internal: false,
         }))
     }
 }
@@ -166,6 +167,7 @@ pub(super) fn membership(registration: &Registration) -> Option<Arc<Membership>>
         is_private: registration.is_private,
         networks: networks.cloned().collect(),
         is_confined: !registration.is_on_shared(),
+        is_internal: registration.is_internal,
     }))
 }
 

@@ -266,6 +266,7 @@ fn network_to_wire((id, network): (&String, &DockerNetwork)) -> (String, wire::D
     let DockerNetwork {
         name,
         is_private,
+        is_internal,
         pool,
     } = network.clone();
     (
@@ -273,6 +274,7 @@ fn network_to_wire((id, network): (&String, &DockerNetwork)) -> (String, wire::D
         wire::DockerNetwork {
             name,
             is_private,
+            is_internal,
             pool,
         },
     )
@@ -282,6 +284,7 @@ fn network_from_wire((id, network): (String, wire::DockerNetwork)) -> (String, D
     let wire::DockerNetwork {
         name,
         is_private,
+        is_internal,
         pool,
     } = network;
     (
@@ -289,6 +292,7 @@ fn network_from_wire((id, network): (String, wire::DockerNetwork)) -> (String, D
         DockerNetwork {
             name,
             is_private,
+            is_internal,
             pool,
         },
     )

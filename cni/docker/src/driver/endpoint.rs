@@ -130,6 +130,7 @@ fn network(id: &str, joining: Option<&Joining>, router: &DockerHost) -> DockerNe
     known.unwrap_or_else(|| DockerNetwork {
         name: short(id).to_owned(),
         is_private: true,
+        is_internal: false,
         pool: None,
     })
 }
@@ -142,6 +143,7 @@ fn isolate(link: &Link, network: DockerNetwork, system: &impl System) -> Result<
         registration: Registration {
             network: Some(network.name),
             is_private: network.is_private,
+            is_internal: network.is_internal,
             health: Health::Starting,
             ..Registration::default()
         },

@@ -373,6 +373,7 @@ fn an_endpoint_is_isolated_before_it_joins_even_if_docker_does_not_answer() {
     let shared = DockerNetwork {
         name: "weft".to_owned(),
         is_private: false,
+        is_internal: false,
         pool: None,
     };
     fake.network = None;

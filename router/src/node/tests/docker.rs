@@ -121,6 +121,7 @@ fn dockers_networks_outlast_a_reboot_and_a_plugin_that_has_not_seen_them_yet() {
     let network = DockerNetwork {
         name: "back".to_owned(),
         is_private: true,
+        is_internal: true,
         pool: Some("pool".to_owned()),
     };
     let networks = BTreeMap::from([("n1".to_owned(), network)]);

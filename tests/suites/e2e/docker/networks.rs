@@ -4,14 +4,14 @@
 mod generated;
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, TcpStream, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, TcpListener, TcpStream, UdpSocket};
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use weft_tests::dns::{Resolver, ask_docker, use_local_resolver};
 use weft_tests::docker::IMAGE;
-use weft_tests::host::mesh;
+use weft_tests::host::{first_address, mesh};
 use weft_tests::problems::{Code, in_status};
 use weft_tests::{Docker, Netns, deadline, scenario};
 
@@ -122,6 +122,37 @@ fn the_example_of_the_guide_runs_on_two_hosts_beside_a_second_project() -> Resul
         dockers[0].compose_in(&example, "-p shop kill")?;
         dockers[1].compose_in(&example, "-p shop kill")?;
         dockers[1].compose_in(&example, "-p blog kill").map(drop)
+    })
+}
+
+/// A route stands for what a container can send through a raw socket, which Docker allows it.
+#[test]
+fn an_internal_network_has_no_way_out_through_an_exposed_host() -> Result<()> {
+    scenario(|fabric| {
+        let mut hosts = fabric.hosts(1)?;
+        let docker = Docker::start(fabric, &hosts[0])?;
+        mesh(&mut hosts, &[])?;
+        docker.wait()?;
+        let gateway = first_address(&hosts[0].expect(&["expose"])?)?;
+        let outside = fabric.host("lan")?;
+        let listen = || Ok(TcpListener::bind("0.0.0.0:80")?);
+        let _servers = [outside.netns().run(listen)?, hosts[0].netns().run(listen)?];
+
+        for (network, options, gets_out) in [("open", "", true), ("closed", "--internal", false)] {
+            words(&docker, &format!("{CREATE} {options} {network}"))?;
+            let run = format!("run -d --stop-timeout 0 --network {network} {IMAGE} sleep 1000");
+            let client = Running::find(&docker, &words(&docker, &run)?)?;
+            let route = format!("route add {} via {gateway}", outside.address());
+            client.netns.ip(&route)?;
+            deadline::until_true("it reaches its host", SOON, || client.connects(gateway, 80))?;
+            let leaves = || client.connects(outside.address(), 80);
+            if gets_out {
+                deadline::until_true("it reaches the LAN", SOON, leaves)?;
+            } else {
+                ensure!(!leaves()?, "it reaches the LAN");
+            }
+        }
+        Ok(())
     })
 }
 
