@@ -133,10 +133,15 @@ pub(crate) struct RouteKey {
 }
 
 impl RouteKey {
-    /// Reads the payload of a route message; `None` for another family than IPv4 and IPv6.
+    /// Reads the payload of a route message; `None` for another family than IPv4 and IPv6, and
+    /// for a cached path MTU or redirect, which the kernel lists right after its route.
     fn read(payload: &[u8]) -> Option<Self> {
         // `struct rtmsg`.
-        let (&[family, length, _, _, table, ..], attributes) = payload.split_first_chunk::<12>()?;
+        let (&[family, length, _, _, table, _, _, _, flags @ ..], attributes) =
+            payload.split_first_chunk::<12>()?;
+        if u32::from_ne_bytes(flags) & libc::RTM_F_CLONED != 0 {
+            return None;
+        }
         // A default route has no destination attribute.
         let mut address = match i32::from(family) {
             libc::AF_INET => IpAddr::V4(Ipv4Addr::UNSPECIFIED),

@@ -13,6 +13,8 @@ use weft_tests::host::{first_address, mesh};
 use weft_tests::problems::{Code, follow_remedy, in_status, wait_ended, wait_problem};
 use weft_tests::{Machine, deadline, scenario};
 
+use super::policy_gaps::shell;
+
 const LIMIT: Duration = Duration::from_secs(40);
 const SERVICE: &str = "10.96.0.10";
 const LAN: &str = "set -e; ip address flush eth0
@@ -152,16 +154,27 @@ fn only_a_routing_rule_takes_the_whole_range_from_a_host_without_a_bridge_addres
     })
 }
 
-/// The router's dump of routes ends early in the main table, and the kernel lists a few tables
-/// after that one.
+/// The router's dump of routes ends early in the main table. The kernel lists a few tables after
+/// that one, and a cached path MTU right after the default route.
 #[test]
 fn an_overlap_is_found_in_every_table_beside_routes_beyond_the_range() -> Result<()> {
     scenario(|fabric| {
         let mut hosts = [fabric.host("host1")?];
-        hosts[0].netns().ip("route add 203.0.113.0/24 dev eth0")?;
+        let gateway = fabric.host("gateway")?;
+        shell(
+            &gateway,
+            "sysctl -w net.ipv4.ip_forward=1
+            ip route add 198.51.100.0/24 dev eth0 mtu 1300",
+        )?;
         mesh(&mut hosts, &[])?;
         let [host] = &hosts;
         let netns = host.netns();
+        netns.ip("route add 203.0.113.0/24 dev eth0")?;
+        netns.ip(&format!("route replace default via {}", gateway.address()))?;
+        deadline::until_true("the path MTU is cached", LIMIT, || {
+            shell(host, "ping -c 1 -W 1 -s 1400 -M do 198.51.100.1 || true")?;
+            Ok(netns.ip("route show cache")?.contains("198.51.100.1"))
+        })?;
         for table in [100, 254, 510, 511, 65_535] {
             let route = format!("10.47.255.0/24 dev eth0 table {table}");
             netns.ip(&format!("rule add fwmark 7 lookup {table}"))?;
