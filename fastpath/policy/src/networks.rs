@@ -12,8 +12,8 @@
 //! overlay, nor a connection that DNAT has translated, as to a published port. An address of the
 //! overlay that no known container has is on no network.
 //!
-//! A container whose networks are all internal reaches nothing else but the hosts. It has no route
-//! to the outside, but with `CAP_NET_RAW` it needs none.
+//! A container whose networks are all internal is also kept from the addresses outside the
+//! overlay. It has no route to them, but with `CAP_NET_RAW` it needs none.
 //!
 //! A connection must pass this rule and the policies, so a policy can only narrow a network.
 

@@ -16,6 +16,7 @@
 //!   ip daddr != @servers-<hash>-4 goto foreign-egress-4-to    # and this one for the last
 //! }
 //! chain internal-egress-4-to {               # precedes that chain, if the networks are internal
+//!   ct status dnat return
 //!   pkttype host ip daddr != @hosts-4 counter goto deny-egress-4-to
 //!   goto foreign-egress-4-to
 //! }
@@ -336,11 +337,12 @@ fn add_chains(
     let rule = |comment: &str| Rule::new(comment).nfproto(ip);
 
     let deny = |rule: RuleBuilder| rule.count_and_mark().goto(&denied::chain(direction, kind));
+    let published = || rule("published").ct_status(status::DNAT).return_();
     let denial = || rule(&format!("{} by a network", DropReason::PolicyDenied));
 
     let foreign = kind.name(&format!("foreign-{}", direction.as_str()));
     let rules = [
-        rule("published").ct_status(status::DNAT).return_(),
+        published(),
         rule("a host").in_set(other, &ip.name(HOSTS)).return_(),
         deny(denial().in_set(other, &ip.name(OVERLAY))),
     ];
@@ -350,7 +352,11 @@ fn add_chains(
     if sharing.keys().any(|reach| reach.is_internal) {
         // `br_netfilter` gives this type to every unicast frame.
         let outward = denial().pkttype_host().not_in_set(other, &ip.name(HOSTS));
-        let rules = [deny(outward), rule("a group or a host").goto(&foreign)];
+        let rules = [
+            published(),
+            deny(outward),
+            rule("a group or a host").goto(&foreign),
+        ];
         table.add_chain(&internal, Chain::regular(rules));
     }
 
