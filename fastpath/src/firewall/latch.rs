@@ -41,6 +41,7 @@
 //! the bridge's address is marked in `prerouting` already.
 //!
 //! Every packet pays for each base chain, so each `prerouting` is there only where it can match.
+//! If `br_netfilter` comes while the router is stopped, DNAT loses one packet for each neighbour.
 
 pub(super) mod new_ports;
 pub(super) mod programs;

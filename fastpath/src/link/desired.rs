@@ -206,6 +206,11 @@ impl Desired {
         }
     }
 
+    /// Whether the bridge must pass its packets to the firewall, whatever the host's sysctls say.
+    pub fn needs_netfilter(&self) -> bool {
+        self.netfilter || self.has_egress
+    }
+
     fn bridge_link(&self) -> Link {
         let mut flags = BTreeMap::from([
             (Flag::Grouped, true),
@@ -213,7 +218,7 @@ impl Desired {
             (Flag::MulticastSnooping, false),
             (Flag::LinkLocalLearning, false),
             (Flag::LldpToPort, false),
-            (Flag::Netfilter, self.netfilter || self.has_egress),
+            (Flag::Netfilter, self.needs_netfilter()),
             (Flag::AddressGeneration, false),
             (Flag::RouterAdvertisements, false),
             (Flag::Up, true),

@@ -6,8 +6,8 @@
 //! change a port. A container's fragments therefore take a detour through an `ifb` device without
 //! offloads, which completes them first.
 //!
-//! **A port drops frames while the kernel adds a qdisc to it.** So a port gets an empty one before
-//! it carries traffic, and a first policy adds only filters.
+//! **A port drops frames while the kernel adds a qdisc to it.** So a new port gets an empty one
+//! before it carries traffic, unless it is a pod's, and a first policy adds only filters.
 //!
 //! **The `bandwidth` plugin** runs after ours, and fails if the port has a qdisc. So a port that a
 //! CNI runtime has attached gets its filters only after [`CHAIN_TIME`], and `new_ports` takes its

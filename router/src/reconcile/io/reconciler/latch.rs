@@ -21,7 +21,7 @@ pub(super) async fn keep(
     if host.enforcement.is_inherited() {
         return;
     }
-    let netfilter = sees_bridged_packets(host.links.netfilter);
+    let netfilter = sees_bridged_packets(host.links.needs_netfilter());
     let latch = Latch::new(host.links.mac, netfilter, &host.rules, &host.enforcement);
     let now = Instant::now().into_std();
     let Fastpath {
