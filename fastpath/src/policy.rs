@@ -636,6 +636,10 @@ fn itself(isolated: &[Isolated<'_>], ip: IpVersion) -> Set {
 /// because IPVS sends them through the `forward` hook.
 fn ipvs_rules() -> Vec<Rule> {
     vec![
+        // A VXLAN packet has the mark of its frame. This spares it the route lookup below.
+        Rule::new("a frame in VXLAN")
+            .mark(pipeline::MARK_JUDGED)
+            .accept(),
         Rule::new("from this host").fib_saddr_local().accept(),
         Rule::new("forwarded by IPVS")
             .with(is_from_client)
