@@ -15,6 +15,7 @@ use weft_problem::Problem;
 use super::legacy::{IPV4, IPV6};
 use crate::firewall::diagnosis::{HostView, NeededTraffic, Route, diagnose, flows};
 use crate::io::sys;
+use crate::link::io::bridge_netfilter::sees_bridged_packets;
 use crate::names::{GROUP, is_table_of};
 
 /// The socket option `IPT_SO_GET_INFO`, and the size of its reply (`struct ipt_getinfo`). The
@@ -54,7 +55,7 @@ impl OtherFirewalls {
         Ok(Self {
             generation: Ruleset::generation(),
             legacy,
-            netfilter: crate::sees_bridged_packets(false),
+            netfilter: sees_bridged_packets(false),
         })
     }
 
