@@ -242,7 +242,8 @@ fn status_names_a_port_that_cannot_have_the_filters() -> Result<()> {
         let mut host = fabric.host("host1")?;
         let [_web, front, other] = launch(fabric, &mut host)?;
         let port = "$(ip -o link show master weft | grep -o 'wv[0-9a-z]*' | head -1)";
-        shell(&host, &format!("tc qdisc add dev {port} ingress"))?;
+        let replace = format!("tc qdisc del dev {port} clsact; tc qdisc add dev {port} ingress");
+        shell(&host, &replace)?;
         apply(fabric, &host, JAIL)?;
         let problem = wait_problem(&host, Code::KernelFailed)?;
         ensure!(
