@@ -125,7 +125,7 @@ fn the_example_of_the_guide_runs_on_two_hosts_beside_a_second_project() -> Resul
     })
 }
 
-/// A route stands for what a container can send through a raw socket, which Docker allows it.
+/// Docker grants `NET_RAW` by default. The added route simulates what a raw socket can send.
 #[test]
 fn an_internal_network_has_no_way_out_through_an_exposed_host() -> Result<()> {
     scenario(|fabric| {
