@@ -42,6 +42,9 @@
 //!
 //! Every packet pays for each base chain, so each `prerouting` is there only where it can match.
 //! If `br_netfilter` comes while the router is stopped, DNAT loses one packet for each neighbour.
+//!
+//! A connection that an nftables flowtable offloads skips the chains that set the mark, so the
+//! filters drop it.
 
 pub(super) mod new_ports;
 pub(super) mod programs;

@@ -78,7 +78,8 @@ pub struct ContainerPort {
     pub mtu: u32,
     /// Whether the host veth is administratively up. It is kept down during an address conflict.
     pub up: bool,
-    /// Whether hairpin mode is enabled.
+    /// Whether hairpin mode is enabled. A port without a spoof check has none, because a bridge
+    /// behind it must not get its own frames back.
     pub hairpin: bool,
 }
 

@@ -20,7 +20,8 @@ use crate::peer::PeerName;
 use crate::target::{Target, TransportKind};
 use crate::wire::Message;
 
-/// How long a session may answer while its path carries no frames.
+/// How long a session may answer while its path carries no frames, as when a firewall passes TCP
+/// and drops UDP. It exceeds a heartbeat retry (1 s) plus the return to a direct path (3 s).
 const FRAMES_TIMEOUT: Duration = Duration::from_secs(5);
 /// The same, just after traffic has returned to a path. Probation cannot show that frames pass, so
 /// each return to a path with a closed UDP port loses them until this has passed.

@@ -32,6 +32,7 @@ impl Damping {
         self.0.retain(|_, last| now < last.until + FORGET_AFTER);
         let length = match self.0.get(&address) {
             Some(last) => (last.length * GROWTH).clamp(SHORTEST, super::LONGEST_PAUSE),
+            // Probation cannot test whether frames pass.
             None if loses_only_frames => SHORTEST,
             // The probation of the next session shows whether the path is back.
             None => Duration::ZERO,

@@ -96,7 +96,8 @@ pub(super) async fn restore(
     Ok((node, identity))
 }
 
-/// Tells the node which running containers have a larger MTU than it would give them.
+/// Tells the node which running containers have a larger MTU than it would give them. The bridge
+/// keeps that MTU for as long as one of them runs.
 async fn adopt_mtus(
     node: &mut Node,
     found: &KernelFindings,

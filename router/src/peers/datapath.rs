@@ -17,6 +17,29 @@
 //! With `--native-routing`, fastpath peers in the same subnet are also probed without
 //! encapsulation. While those probes succeed, IPv4 packets are routed natively
 //! (`weft_fastpath::native`), and VXLAN carries everything else.
+//!
+//! Three crates share the choice of a path. Gossip ranks the peer's addresses, and keeps a session
+//! on the best that answers. Sleeve measures that one address, and the relayed paths that this
+//! module gives it. The other addresses are not measured, so two lines between the same hosts are
+//! never compared by their quality.
+//!
+//! ```text
+//!  gossip ──one address──► sleeve ──up or down, RTT, loss──► this module
+//!     ▲                      ▲                                  │  │
+//!     │                      └── paths to measure, path to use ─┘  │
+//!     └─────── no direct frames: check the session, or move it ────┘
+//! ```
+//!
+//! By the timers, this follows when a private line between two gateways is cut, while a third site
+//! can relay and the public addresses work:
+//!
+//! | after about | what happens |
+//! |---|---|
+//! | 0.25 s | A heartbeat is overdue. Gossip pings the session, and sleeve measures the relay. |
+//! | 0.6 s | Three retries have failed. Frames take the relay. |
+//! | 2.5 s | The ping has timed out. A session opens at the public address, and sleeve follows. |
+//! | 6 s | The direct path has been up for 3 s, so frames leave the relay. |
+//! | the repair | A session on the private line answers pings for 15 s, and then takes over. |
 
 mod costs;
 mod links;

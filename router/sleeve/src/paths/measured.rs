@@ -41,11 +41,12 @@ use crate::{
 };
 use std::time::{Duration, Instant};
 
-/// The heartbeat interval while the path carries frames.
+/// The heartbeat interval while the path carries frames. A failure shows within a second.
 const BUSY_INTERVAL: Duration = Duration::from_millis(250);
 /// The heartbeat interval of an idle direct path.
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
-/// The heartbeat interval of an idle relayed path.
+/// The heartbeat interval of an idle relayed path. It is long, because gateways relay the
+/// heartbeats of all pairs of hosts.
 const RELAYED_IDLE_INTERVAL: Duration = Duration::from_secs(60);
 /// The maximum credit, and so the most heartbeats that follow the last frame. They detect a failure
 /// that has also stopped the traffic, as when the sender waits for a reply.
@@ -59,7 +60,8 @@ const DOWN_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum heartbeat interval of a relayed path that is down. The interval is a quarter of the
 /// downtime so far.
 const LONGEST_DOWN_INTERVAL: Duration = Duration::from_secs(10);
-/// The number of heartbeat retries before a suspect path is declared down.
+/// The number of heartbeat retries before a suspect path is declared down, so that one lost
+/// heartbeat moves no traffic.
 const RETRIES: u8 = 3;
 const SHORTEST_TIMEOUT: Duration = Duration::from_millis(150);
 const LONGEST_TIMEOUT: Duration = Duration::from_millis(300);
@@ -68,7 +70,8 @@ const LONGEST_TIMEOUT: Duration = Duration::from_millis(300);
 const LINK_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a new path may go without an ack before it is reported as down.
 const TRYING_FOR: Duration = Duration::from_millis(700);
-/// The heartbeat intervals of an inter-site link that is idle or busy.
+/// The heartbeat intervals of an inter-site link that is idle or busy. The link may be metered, but
+/// all hosts of two sites depend on it.
 const LINK_IDLE_INTERVAL: Duration = Duration::from_secs(5);
 const LINK_BUSY_INTERVAL: Duration = Duration::from_millis(100);
 /// On a link that is known to be lossy, only this many lost heartbeats in a row are a miss.

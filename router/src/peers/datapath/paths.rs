@@ -29,7 +29,8 @@ const INTERVAL_PER_SILENT_PEER: Duration = Duration::from_millis(100);
 /// The interval between relay searches while only relayed paths work. The search is repeated
 /// because a better relay may have appeared or recovered.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
-/// How long a preferred path must be up again before traffic switches back to it.
+/// How long a preferred path must be up again before traffic switches back to it. A path that
+/// answers only briefly gets no frames.
 const RECOVERY: Duration = Duration::from_secs(3);
 /// How many paths through relays are tried at a time.
 pub(super) const RELAY_PATHS: usize = 2;

@@ -18,7 +18,8 @@ use super::{Choice, Datapath, DatapathConfig, DatapathOutput, Plaintext, Profile
 /// How long to wait for a first sleeve heartbeat reply before a peer without a datapath counts as
 /// cut off.
 const SEARCH_TIME: Duration = Duration::from_secs(1);
-/// How long a sleeve session is kept on standby after fastpath recovers.
+/// How long a sleeve session is kept on standby after fastpath recovers, so that a relapse needs no
+/// handshake.
 const KEEP_SLEEVE: Duration = Duration::from_secs(30);
 
 /// The datapath state of one peer.
