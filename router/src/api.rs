@@ -77,6 +77,25 @@ impl Call {
         )
     }
 
+    /// Whether the call changes nothing. Probes and scrapers repeat some of these all the time.
+    pub(crate) fn only_reads(&self) -> bool {
+        matches!(
+            self.request,
+            Request::Status
+                | Request::Endpoints
+                | Request::Metrics
+                | Request::Health
+                | Request::DockerHost
+                | Request::DockerAttachments
+                | Request::DockerNamespaces
+                | Request::DockerPorts
+                | Request::CniCheck(_)
+                | Request::IpamLookup { .. }
+                | Request::PolicyDrops
+                | Request::PolicyShow
+        )
+    }
+
     /// Whether the later `request` undoes this call, as a detach undoes an attach.
     pub(crate) fn is_undone_by(&self, request: &Request) -> bool {
         match (request, &self.request) {

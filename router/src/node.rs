@@ -309,11 +309,9 @@ impl Node {
     fn attempt(&mut self, call: Call, now: Instant) {
         let held_before = self.addresses_of(&call.request);
         let attempt = self.execute(&call, now);
-        // `Containers` marks what an attach changes, and `weft attach` also asks for the status.
-        if !matches!(
-            call.request,
-            Request::Attach(_) | Request::CniAdd(_) | Request::Status
-        ) {
+        // `Containers` marks what an attach changes.
+        let is_attach = matches!(call.request, Request::Attach(_) | Request::CniAdd(_));
+        if !is_attach && !call.only_reads() {
             self.updates.compare_host();
         }
         match attempt {

@@ -603,6 +603,7 @@ mod networks;
 mod pod_updates;
 mod pods;
 mod policies;
+mod reading;
 mod serving;
 mod unreadable_policies;
 mod versions;

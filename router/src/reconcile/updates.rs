@@ -201,7 +201,7 @@ impl UpdateTracker {
     }
 
     /// Has the links and the firewall compared, unless a report only acknowledges an update or
-    /// an attach, or has learned MAC addresses, on which neither depends.
+    /// an attach, or is about traffic, on which neither depends.
     pub(crate) fn handle_report(&mut self, report: &KernelReport) {
         if let KernelReport::Applied(status) = report
             && let Some(last) = &mut self.status
@@ -219,7 +219,7 @@ impl UpdateTracker {
             self.is_host_due |= outdated.is_some();
             return;
         }
-        self.is_host_due |= !matches!(report, KernelReport::Learned { .. });
+        self.is_host_due |= matches!(report, KernelReport::Applied(_));
     }
 
     /// Notes that the address sets of the policy rules have changed, and nothing else about them.
