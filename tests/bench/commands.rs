@@ -7,6 +7,7 @@ use anyhow::Result;
 use serde_json::json;
 use weft_tests::cni::{Attachment, Conflist, Runtime, network, runtime};
 use weft_tests::host::{mesh, wait_all_on};
+use weft_tests::process::cpu_time_of_commands;
 use weft_tests::{Container, Host, deadline, sys};
 
 use crate::clock::{heading, row};
@@ -88,13 +89,14 @@ const STEPS: [(&str, Step); 16] = [
 pub(crate) fn compare(rounds: usize) -> Result<()> {
     sys::raise_descriptor_limit();
     let nodes = [Node::new(CONTAINERS[0])?, Node::new(CONTAINERS[1])?];
-    let mut found = STEPS.each_ref().map(|_| [(); 2].map(|()| Pairs::default()));
+    let mut found = STEPS.each_ref().map(|_| [(); 3].map(|()| Pairs::default()));
     for _ in 0..rounds {
         for ((_, step), figures) in STEPS.iter().zip(&mut found) {
             Pairs::take_each(figures, |side| nodes[side].sample(step))?;
         }
     }
-    for (figure, title) in ["ms", "ms of the router's CPU"].into_iter().enumerate() {
+    let titles = ["ms", "ms of the router's CPU", "ms of CPU in all"];
+    for (figure, title) in titles.into_iter().enumerate() {
         heading(&format!("Commands, {title}"));
         for ((name, _), figures) in STEPS.iter().zip(&found) {
             let [many, few] = CONTAINERS;
@@ -178,10 +180,11 @@ impl Node {
         self.weft(&["policy", "apply", &file.display().to_string()])
     }
 
-    /// Returns how long one call takes, and the router's CPU time for it with all that follows,
-    /// both in ms.
-    fn sample(&self, step: &Step) -> Result<[f64; 2]> {
+    /// Returns how long one call takes, the router's CPU time for it with all that follows, and
+    /// that time plus the command's own, in ms.
+    fn sample(&self, step: &Step) -> Result<[f64; 3]> {
         let before = self.cpu_time_when_quiet()?;
+        let commands_before = cpu_time_of_commands()?;
         let began = deadline::now();
         let calls = match step {
             Step::Each(call) => {
@@ -195,7 +198,8 @@ impl Node {
         };
         let took = began.elapsed();
         let used = self.cpu_time_when_quiet()?.saturating_sub(before);
-        Ok([took, used].map(|time| time.as_secs_f64() * 1e3 / calls as f64))
+        let in_all = used + cpu_time_of_commands()?.saturating_sub(commands_before);
+        Ok([took, used, in_all].map(|time| time.as_secs_f64() * 1e3 / calls as f64))
     }
 
     fn cpu_time_when_quiet(&self) -> Result<Duration> {

@@ -110,25 +110,7 @@ impl Process {
     /// # Errors
     /// When it has ended.
     pub fn cpu_time(&self) -> Result<Duration> {
-        let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.pid()))?;
-        // The command name may contain spaces. Field 3 is the first after the closing parenthesis.
-        let fields: Vec<&str> = stat
-            .rsplit(')')
-            .next()
-            .unwrap_or_default()
-            .split_whitespace()
-            .collect();
-        let ticks = |index: usize| {
-            fields
-                .get(index)
-                .and_then(|field| field.parse::<f64>().ok())
-        };
-        let (Some(user), Some(system)) = (ticks(11), ticks(12)) else {
-            return Err(anyhow!("cannot read /proc/{}/stat: {stat}", self.pid()));
-        };
-        Ok(Duration::from_secs_f64(
-            (user + system) / sys::clock_ticks(),
-        ))
+        cpu_time_in(&self.pid().to_string(), OWN_TIMES)
     }
 
     /// Resident memory, in bytes.
@@ -158,4 +140,33 @@ impl Drop for Process {
             let _ = keeper.join();
         }
     }
+}
+
+/// Where the user and the system time are in `/proc/PID/stat`, counted from the end of the command
+/// name: those of the process, and those of the children that it has waited for.
+const OWN_TIMES: usize = 11;
+const CHILDREN_TIMES: usize = 13;
+
+/// CPU time of all commands that this process has run to their end, user and system.
+///
+/// # Errors
+/// When `/proc` cannot be read.
+pub fn cpu_time_of_commands() -> Result<Duration> {
+    cpu_time_in("self", CHILDREN_TIMES)
+}
+
+fn cpu_time_in(process: &str, first_field: usize) -> Result<Duration> {
+    let stat = std::fs::read_to_string(format!("/proc/{process}/stat"))?;
+    // The command name may contain spaces.
+    let after_name = stat.rsplit(')').next().unwrap_or_default();
+    let mut ticks = after_name
+        .split_whitespace()
+        .skip(first_field)
+        .map(str::parse::<f64>);
+    let (Some(Ok(user)), Some(Ok(system))) = (ticks.next(), ticks.next()) else {
+        return Err(anyhow!("cannot read /proc/{process}/stat: {stat}"));
+    };
+    Ok(Duration::from_secs_f64(
+        (user + system) / sys::clock_ticks(),
+    ))
 }
