@@ -38,8 +38,8 @@ pub(crate) trait System {
     /// again.
     fn replay_pending(&mut self, operation: &PendingOperation) -> Result<(), Error>;
 
-    /// The names of the interfaces on the host.
-    fn host_interfaces(&mut self) -> Result<Vec<String>, Error>;
+    /// Whether the host has an interface of this name.
+    fn host_has(&mut self, interface: &str) -> Result<bool, Error>;
 
     /// Reads the state of an interface in a namespace; `None` if it does not exist. The process
     /// stays in that namespace.

@@ -120,9 +120,9 @@ impl System for ThisHost {
         Ok(pending::replay(&directory, operation, &self.router)?)
     }
 
-    fn host_interfaces(&mut self) -> Result<Vec<String>, Error> {
-        inspect::interfaces()
-            .map_err(|error| Error::rejected(format!("cannot list the host's interfaces: {error}")))
+    fn host_has(&mut self, interface: &str) -> Result<bool, Error> {
+        inspect::exists(interface)
+            .map_err(|error| Error::rejected(format!("cannot look up {interface}: {error}")))
     }
 
     fn inspect(

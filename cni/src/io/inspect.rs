@@ -11,16 +11,21 @@ use std::{
 };
 
 use nix::{
+    errno::Errno,
     ifaddrs::getifaddrs,
-    net::if_::InterfaceFlags,
+    net::if_::{InterfaceFlags, if_nametoindex},
     sched::{CloneFlags, setns},
 };
 
 use crate::system::{InterfaceState, KernelRoute};
 
-/// The names of the interfaces in the current namespace.
-pub(super) fn interfaces() -> io::Result<Vec<String>> {
-    Ok(read_interfaces()?.into_keys().collect())
+/// Whether the current namespace has this interface.
+pub(super) fn exists(name: &str) -> io::Result<bool> {
+    match if_nametoindex(name) {
+        Ok(_) => Ok(true),
+        Err(Errno::ENODEV) => Ok(false),
+        Err(errno) => Err(errno.into()),
+    }
 }
 
 /// Enters a namespace and reads the state of one interface.
@@ -140,6 +145,7 @@ mod tests {
 
     #[test]
     fn the_loopback_is_seen_by_its_name() {
-        assert!(interfaces().unwrap().contains(&"lo".to_owned()));
+        assert!(exists("lo").unwrap());
+        assert!(!exists("no-such-link").unwrap());
     }
 }

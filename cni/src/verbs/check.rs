@@ -26,9 +26,8 @@ pub(crate) fn check(call: &CniCall, conf: &NetConf, system: &mut impl System) ->
 
     // The IPAM plugin and the host come first: `inspect` leaves the host's namespace for good.
     run_delegate(system, conf.delegate(), Verb::Check)?;
-    let on_host = system.host_interfaces()?;
     for Interface { name, sandbox, .. } in &previous.interfaces {
-        if sandbox.is_empty() && !on_host.contains(name) {
+        if sandbox.is_empty() && !system.host_has(name)? {
             return Err(Error::rejected(format!(
                 "interface {name} is missing from the host"
             )));

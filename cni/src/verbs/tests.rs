@@ -84,8 +84,8 @@ impl System for Fake {
         Ok(())
     }
 
-    fn host_interfaces(&mut self) -> Result<Vec<String>, Error> {
-        Ok(vec!["weft".into(), "wv1".into()])
+    fn host_has(&mut self, interface: &str) -> Result<bool, Error> {
+        Ok(["weft", "wv1"].contains(&interface))
     }
 
     fn inspect(&mut self, (): (), _: &str) -> Result<Option<InterfaceState>, Error> {
