@@ -302,17 +302,6 @@ impl Pair<'_> {
         let name = link.ifname.as_str();
         let failed = |error: io::Error| Error::kernel(inner(name), "look up", &error);
         let index = sys::index(netlink.as_fd(), name).map_err(failed)?;
-        // The IPv6 sysctls must be set before the interface is up. A failure to set them is not
-        // fatal.
-        let (ipv6, routes) = tokio::join!(
-            set_up_ipv6(link, self.namespace),
-            route_steps(inside, link, index)
-        );
-        if let Err(error) = ipv6 {
-            // This is normal if the kernel lacks IPv6, or if `/proc/sys` is read-only.
-            tracing::debug!(id = link.id, %error, "cannot set the container's IPv6 sysctls");
-        }
-
         let mut found = BTreeSet::new();
         if existing.is_some() {
             found = marked(inside, index).await?;
@@ -321,6 +310,16 @@ impl Pair<'_> {
             && link.addresses.iter().all(|net| found.contains(net))
             && existing
                 .is_some_and(|far| mac_of(&far) == Some(link.mac) && observe::seen(&far).carrier);
+
+        // The IPv6 sysctls must be set before the interface is up. A failure to set them is not
+        // fatal.
+        let sysctls = async {
+            if !is_known && let Err(error) = set_up_ipv6(link, self.namespace).await {
+                // This is normal if the kernel lacks IPv6, or if `/proc/sys` is read-only.
+                tracing::debug!(id = link.id, %error, "cannot set the container's IPv6 sysctls");
+            }
+        };
+        let ((), routes) = tokio::join!(sysctls, route_steps(inside, link, index));
 
         let mut settings = named(name).mtu(link.mtu);
         if !is_known {
