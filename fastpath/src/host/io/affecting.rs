@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use netlink_packet_route::route::{RouteHeader, RouteMessage, RouteType};
+use netlink_packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteType};
 use netlink_packet_route::rule::RuleAttribute;
 
 use super::ranges;
@@ -11,22 +11,24 @@ use crate::host::Needs;
 use crate::host::routes::HostRoute;
 use crate::io::netlink::{Kernel, all};
 use crate::io::routes::{destination, device, dump_matching, follows_main, interface, overlapping};
-use crate::link::io::observe::{address_of, is_in_vrf};
+use crate::link::io::observe::{address_of, vrf_table_of};
 use crate::vip::io::routes::all_rules;
 
 /// Reads the routes that can affect packets for containers, from all tables except `local`. Weft's
 /// own routes for the container ranges are left out, or they would be reported as overlaps. So
-/// are `throw` routes, which only pass the lookup on to the next table, and those of VRFs.
+/// are `throw` routes, which only pass the lookup on to the next table, and the tables of VRFs.
+/// Such a table is recognised by a route that leads to one of its interfaces.
 pub(super) async fn affecting(kernel: &Kernel, needs: &Needs) -> Result<Vec<HostRoute>, Error> {
     let mut messages = dump(kernel, needs).await?;
     let in_other_tables = messages
         .iter()
         .filter(|message| message.header.table != RouteHeader::RT_TABLE_MAIN);
     for index in BTreeSet::from_iter(in_other_tables.filter_map(interface)) {
-        if kernel.link_at(index).await?.as_ref().is_some_and(is_in_vrf) {
+        let link = kernel.link_at(index).await?;
+        if let Some(table) = link.as_ref().and_then(vrf_table_of) {
             messages.retain(|message| {
                 message.header.table == RouteHeader::RT_TABLE_MAIN
-                    || interface(message) != Some(index)
+                    || !message.attributes.contains(&RouteAttribute::Table(table))
             });
         }
     }

@@ -10,7 +10,7 @@ use netlink_packet_route::address::{
 use netlink_packet_route::link::{
     AfSpecInet, AfSpecInet6, AfSpecUnspec, BridgeBooleanOptionFlags, BridgePortState,
     BridgeStpState, In6AddrGenMode, InfoBridge, InfoBridgePort, InfoData, InfoKind, InfoPortData,
-    InfoPortKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
+    InfoPortKind, InfoVrf, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
 };
 
 use super::{fdb, offload};
@@ -281,6 +281,20 @@ pub(crate) fn kind_of(message: &LinkMessage) -> Option<&InfoKind> {
 pub(crate) fn is_in_vrf(message: &LinkMessage) -> bool {
     kind_of(message) == Some(&InfoKind::Vrf)
         || info_of(message).contains(&LinkInfo::PortKind(InfoPortKind::Vrf))
+}
+
+/// Returns the routing table of a VRF device, or of the VRF that an interface belongs to.
+pub(crate) fn vrf_table_of(message: &LinkMessage) -> Option<u32> {
+    let settings = info_of(message).iter().find_map(|info| match info {
+        LinkInfo::Data(InfoData::Vrf(vrf)) | LinkInfo::PortData(InfoPortData::VrfPort(vrf)) => {
+            Some(vrf)
+        }
+        _ => None,
+    })?;
+    settings.iter().find_map(|setting| match setting {
+        InfoVrf::TableId(table) => Some(*table),
+        _ => None,
+    })
 }
 
 fn info_of(message: &LinkMessage) -> &[LinkInfo] {
