@@ -25,6 +25,7 @@
 //! chain output {
 //!   type filter hook output priority 0; policy accept;
 //!   ct label 121 ct state new,established ct direction original jump ends-to  # to a VIP
+//!   meta mark <judged> accept           # a frame in VXLAN
 //!   fib saddr type local accept
 //!   ct state new,established ct direction original jump ends-to  # forwarded by IPVS
 //! }

@@ -19,9 +19,9 @@
 //! ```
 //!
 //! Names and policies are then recomputed, and the results go to the reconciler and to the state
-//! file. After an API call or a kernel report, this host's desired state is computed and compared,
-//! so their handlers need not mark what they change. Gossip stays incremental, and so does an
-//! attach: `Containers` marks what it changes.
+//! file. After an API call that does more than read, or a new kernel status, this host's desired
+//! state is computed and compared, so their handlers need not mark what they change. Gossip stays
+//! incremental, and so does an attach: `Containers` marks what it changes.
 
 mod calls;
 mod config;
