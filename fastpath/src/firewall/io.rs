@@ -508,7 +508,8 @@ impl Firewall {
     }
 }
 
-/// Whether the latch vouches for the tables of a component.
+/// Whether the latch vouches for the tables of a component. Those of VIPs count, because without
+/// them the host's own sockets answer at a VIP.
 fn restricts(component: Component) -> bool {
     matches!(
         component,
@@ -516,6 +517,7 @@ fn restricts(component: Component) -> bool {
             | Component::Policies
             | Component::PortRules
             | Component::SubnetRules
+            | Component::VipRules
     )
 }
 
