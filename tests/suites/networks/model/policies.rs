@@ -1,6 +1,6 @@
 //! The meaning of `NetworkPolicy`.
 
-use crate::flows::Address;
+use crate::flows::{Address, Local};
 use crate::network::Network;
 use crate::scenario::{Block, Container, Namespace, Peer, Rule, Service};
 
@@ -19,8 +19,13 @@ pub(super) fn allows(
     other: Address,
     port: u16,
 ) -> bool {
+    // `docker-proxy` stands for any client, so it may be the one that a block excepts.
+    let is_proxy =
+        direction == Direction::Ingress && matches!(other, Address::Local(_, Local::DockerGateway));
     let admits = |&Rule(peer, only): &Rule| {
-        only.is_none_or(|only| only == port) && matches(network, peer, container.service.1, other)
+        only.is_none_or(|only| only == port)
+            && !(is_proxy && matches!(peer, Peer::Outside(_)))
+            && matches(network, peer, container.service.1, other)
     };
     other == Address::Container(container.id)
         || !is_isolated(network, container, direction)
