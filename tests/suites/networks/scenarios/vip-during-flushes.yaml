@@ -13,3 +13,6 @@ steps:
 - {Publish: {id: 13, lan: {Back: West}, version: V4, service: [Job, Default], local: false}}
 - Check
 - {Disrupt: [2, Flushes]}
+- {Disrupt: [2, Flushes]}
+- {Disrupt: [2, Flushes]}
+- {Disrupt: [2, Flushes]}
