@@ -45,7 +45,9 @@ pub(super) fn spawn(
         interface: resources.fastpath.bridge().capture(),
         mtu: node.mtu(),
         capture: capture_mode(config),
-        threads: config.threads.unwrap_or_else(dataplane::suitable_threads),
+        threads: config
+            .threads
+            .unwrap_or_else(|| dataplane::suitable_threads(config.gateway)),
     };
     let data = dataplane::spawn(settings, sockets, events).context("cannot start sleeve")?;
     if let Some(rate) = config.uplink_rate {

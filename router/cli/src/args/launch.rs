@@ -146,7 +146,7 @@ pub(crate) struct Launch {
         default_value = "auto"
     )]
     pub cipher: config::Cipher,
-    /// Number of sleeve threads [default: one per CPU; one on a host with two CPUs]
+    /// Number of sleeve threads [default: one per CPU; with two CPUs, one except on a gateway]
     #[arg(long, value_name = "N", env = "WEFT_THREADS")]
     pub threads: Option<NonZero<u8>>,
     /// Container MTU [default: that of the cluster]

@@ -137,10 +137,11 @@ pub fn spawn(
 }
 
 /// Returns the default number of workers: one per CPU, up to eight. A host with two CPUs gets only
-/// one worker, because a second would take CPU time from the containers.
-pub fn suitable_threads() -> NonZero<u8> {
+/// one worker, because a second would take CPU time from the containers. A gateway gets both,
+/// because it limits the traffic of a whole site.
+pub fn suitable_threads(is_gateway: bool) -> NonZero<u8> {
     let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
-    let threads = if cpus <= 2 {
+    let threads = if cpus <= 2 && !is_gateway {
         1
     } else {
         u8::try_from(cpus).unwrap_or(u8::MAX)
