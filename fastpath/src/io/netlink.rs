@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures_util::stream::{Stream, StreamExt, TryStreamExt};
 use netlink_packet_core::{NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
 use netlink_packet_route::RouteNetlinkMessage;
-use netlink_packet_route::link::LinkMessage;
+use netlink_packet_route::link::{LinkExtentMask, LinkMessage};
 use netlink_sys::AsyncSocket as _;
 use netlink_sys::protocols::NETLINK_ROUTE;
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
@@ -161,7 +161,11 @@ impl Kernel {
     /// Returns the interfaces of one dump by their index, and whether it ran without interruption.
     async fn dump_links(&self) -> Result<(BTreeMap<u32, LinkMessage>, bool), rtnetlink::Error> {
         let mut links = BTreeMap::new();
-        let mut rows = pin!(self.handle.link().get().execute());
+        let request = self.handle.link().get().set_filter_mask(
+            netlink_packet_route::AddressFamily::Unspec,
+            vec![LinkExtentMask::SkipStats],
+        );
+        let mut rows = pin!(request.execute());
         while let Some(row) = rows.next().await {
             if let Err(rtnetlink::Error::NetlinkError(error)) = &row
                 && error.raw_code() == -INTERRUPTED
