@@ -30,28 +30,27 @@ const SUBNET: &str = "192.168.12.0/24";
 enum Step {
     /// A call for each of the `REPEATS` spare containers.
     Each(fn(&Node, &Container) -> Result<()>),
+    /// A call for the one container whose pod is there before and after the others.
+    First(fn(&Node, &Container) -> Result<()>),
     /// One command that changes every container.
     Once(&'static [&'static str]),
 }
 
-const STEPS: [(&str, Step); 16] = [
+const STEPS: [(&str, Step); 18] = [
     ("attach", Step::Each(|node, spare| node.attach(spare, 0))),
     (
         "detach",
         Step::Each(|node, spare| node.weft(&["detach", spare.netns().name()])),
     ),
-    (
-        "CNI ADD",
-        Step::Each(|node, spare| Ok(node.runtime.add(&node.list, &pod(spare)).map(drop)?)),
-    ),
+    // It makes the host a gateway, which happens once on a node.
+    ("the first CNI ADD", Step::First(Node::add)),
+    ("CNI ADD", Step::Each(Node::add)),
     (
         "CNI CHECK",
         Step::Each(|node, spare| Ok(node.runtime.check(&node.list, &pod(spare))?)),
     ),
-    (
-        "CNI DEL",
-        Step::Each(|node, spare| Ok(node.runtime.del(&node.list, &pod(spare)).map(drop)?)),
-    ),
+    ("CNI DEL", Step::Each(Node::del)),
+    ("the last CNI DEL", Step::First(Node::del)),
     (
         "ipam allocate",
         Step::Each(|node, spare| node.weft(&["ipam", "allocate", "--id", spare.name()])),
@@ -117,6 +116,7 @@ pub(crate) fn compare(rounds: usize) -> Result<()> {
 struct Node {
     runtime: Runtime,
     list: Conflist,
+    first: Container,
     spares: Vec<Container>,
     stage: Stage,
 }
@@ -137,6 +137,7 @@ impl Node {
         let node = Self {
             runtime: runtime(&stage.fabric, &stage.hosts[0])?,
             list: network(&stage.hosts[0], "1.0.0")?,
+            first: stage.fabric.container("first")?,
             spares,
             stage,
         };
@@ -160,6 +161,14 @@ impl Node {
         let label = format!("app={name}");
         let netns = container.netns().name();
         self.weft(&["attach", "--name", &name, "--label", &label, netns])
+    }
+
+    fn add(&self, container: &Container) -> Result<()> {
+        Ok(self.runtime.add(&self.list, &pod(container)).map(drop)?)
+    }
+
+    fn del(&self, container: &Container) -> Result<()> {
+        Ok(self.runtime.del(&self.list, &pod(container)).map(drop)?)
     }
 
     /// Lets the containers of each application admit only each other.
@@ -190,6 +199,10 @@ impl Node {
             Step::Each(call) => {
                 self.spares.iter().try_for_each(|spare| call(self, spare))?;
                 REPEATS
+            }
+            Step::First(call) => {
+                call(self, &self.first)?;
+                1
             }
             Step::Once(arguments) => {
                 self.weft(arguments)?;
