@@ -196,6 +196,23 @@ fn check(
     Ok(())
 }
 
+/// Returns the address and port that a NAT with one mapping gives a host.
+fn mapped(underlay: &Underlay, node: usize) -> SocketAddr {
+    let Machine { cloud, number, .. } = underlay.machines[node];
+    let nat = underlay.clouds[usize::from(cloud)].nat;
+    let port = nat.public_port(number, DEFAULT_PORT, ([0; 4], 0).into());
+    SocketAddr::new(underlay.public(node), port)
+}
+
+fn wait_no_session(host: &Host, remote: SocketAddr) -> Result<()> {
+    let what = format!("{} has no session with {remote}", host.name());
+    let ended = host.wait_status(&what, LIMIT, |status| {
+        let mut connections = status["connections"].as_array().into_iter().flatten();
+        connections.all(|one| one["remote"] != remote.to_string().as_str())
+    });
+    ended.map(drop)
+}
+
 fn run(fabric: &Fabric, seed: u64) -> Result<()> {
     let mut underlay = Underlay::draw(seed);
     let choice = usize::try_from(seed)?;
@@ -206,8 +223,13 @@ fn run(fabric: &Fabric, seed: u64) -> Result<()> {
     check(&hosts, &containers, &underlay, &pairs).context("after joining")?;
 
     let moved = 1 + choice % (hosts.len() - 1);
+    let old = mapped(&underlay, moved);
     underlay.machines[moved].number += 50;
     configure(&hosts[moved], &underlay, moved)?;
+    // Behind a NAT only the port changes, so `check` would accept a dead session.
+    for host in &hosts {
+        wait_no_session(host, old)?;
+    }
     let pairs = underlay.direct_pairs();
     check(&hosts, &containers, &underlay, &pairs)
         .context(format!("after renumbering host{moved}"))?;
