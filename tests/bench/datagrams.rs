@@ -24,13 +24,20 @@ const SILENCE: Duration = Duration::from_millis(50);
 const SOCKET_BUFFER: usize = 64 << 20;
 
 pub(crate) fn compare(rounds: usize) -> Result<()> {
+    compare_on("plain hosts", |_| Ok(()), rounds)?;
+    compare_on("Docker's hosts", Stage::add_docker_rules, rounds)
+}
+
+fn compare_on(hosts: &str, equip: fn(&Stage) -> Result<()>, rounds: usize) -> Result<()> {
     let build = |system: System| {
-        let stage = system.build(Stage::new()?)?;
+        let stage = Stage::new()?;
+        equip(&stage)?;
+        let stage = system.build(stage)?;
         stage.set_cable(Cable::Nic)?;
         anyhow::Ok(stage)
     };
     let stages = [build(System::Sleeve)?, build(System::Nebula)?];
-    heading("UDP at its highest rate: sleeve / nebula");
+    heading(&format!("UDP on {hosts}: sleeve / nebula"));
     for size in SIZES {
         let [rates, times] = Pairs::take_several(rounds, |side| highest_rate(&stages[side], size))?;
         row(&format!("{size} bytes, 1,000"), "s", &rates);
