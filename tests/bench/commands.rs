@@ -26,7 +26,7 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 const VIP: &str = "10.99.0.250:80";
 const SUBNET: &str = "192.168.12.0/24";
 
-/// What a row does. The rows run in order, and together leave the host as it was.
+/// What a row does. The rows of a list run in order, on the same host.
 enum Step {
     /// A call for each of the `REPEATS` spare containers.
     Each(fn(&Node, &Container) -> Result<()>),
@@ -36,7 +36,8 @@ enum Step {
     Once(&'static [&'static str]),
 }
 
-const STEPS: [(&str, Step); 18] = [
+/// The rows that can be repeated.
+const STEPS: [(&str, Step); 14] = [
     ("attach", Step::Each(|node, spare| node.attach(spare, 0))),
     (
         "detach",
@@ -71,33 +72,38 @@ const STEPS: [(&str, Step); 18] = [
         "peer list",
         Step::Each(|node, _| node.weft(&["peer", "list"])),
     ),
-    ("the first VIP", Step::Once(&["publish", VIP, "a1:80"])),
-    ("its removal", Step::Once(&["publish", "--remove", VIP])),
-    (
-        "the first routed subnet",
-        Step::Once(&["route", SUBNET, "host2"]),
-    ),
-    (
-        "its withdrawal",
-        Step::Once(&["route", "--remove", SUBNET, "host2"]),
-    ),
     ("expose", Step::Once(&["expose"])),
     ("hide", Step::Once(&["hide"])),
 ];
 
+/// Each of these lists needs new hosts, whose containers have no default route yet.
+const FIRST_STEPS: [[(&str, Step); 2]; 2] = [
+    [
+        ("the first VIP", Step::Once(&["publish", VIP, "a1:80"])),
+        ("its removal", Step::Once(&["publish", "--remove", VIP])),
+    ],
+    [
+        (
+            "the first routed subnet",
+            Step::Once(&["route", SUBNET, "host2"]),
+        ),
+        (
+            "its withdrawal",
+            Step::Once(&["route", "--remove", SUBNET, "host2"]),
+        ),
+    ],
+];
+
 pub(crate) fn compare(rounds: usize) -> Result<()> {
     sys::raise_descriptor_limit();
-    let nodes = [Node::new(CONTAINERS[0])?, Node::new(CONTAINERS[1])?];
-    let mut found = STEPS.each_ref().map(|_| [(); 3].map(|()| Pairs::default()));
-    for _ in 0..rounds {
-        for ((_, step), figures) in STEPS.iter().zip(&mut found) {
-            Pairs::take_each(figures, |side| nodes[side].sample(step))?;
-        }
+    let mut rows = measure(&STEPS, rounds)?;
+    for steps in &FIRST_STEPS {
+        rows.extend(measure(steps, 1)?);
     }
     let titles = ["ms", "ms of the router's CPU", "ms of CPU in all"];
     for (figure, title) in titles.into_iter().enumerate() {
         heading(&format!("Commands, {title}"));
-        for ((name, _), figures) in STEPS.iter().zip(&found) {
+        for (name, figures) in &rows {
             let [many, few] = CONTAINERS;
             row(
                 &format!("{name}, {many}"),
@@ -106,10 +112,23 @@ pub(crate) fn compare(rounds: usize) -> Result<()> {
             );
         }
     }
+    Ok(())
+}
+
+/// Runs the steps on new hosts. Returns the figures of [`Node::sample`] with the name of each.
+fn measure<'a>(steps: &[(&'a str, Step)], rounds: usize) -> Result<Vec<(&'a str, [Pairs; 3])>> {
+    let nodes = [Node::new(CONTAINERS[0])?, Node::new(CONTAINERS[1])?];
+    let mut rows = Vec::from_iter(steps.iter().map(|(name, _)| (*name, Default::default())));
+    for _ in 0..rounds {
+        for ((_, step), (_, figures)) in steps.iter().zip(&mut rows) {
+            Pairs::take_each(figures, |side| nodes[side].sample(step))?;
+        }
+    }
     // A router that stalls loses its peer.
-    nodes
-        .iter()
-        .try_for_each(|node| wait_all_on(&node.stage.hosts, "sleeve"))
+    for node in &nodes {
+        wait_all_on(&node.stage.hosts, "sleeve")?;
+    }
+    Ok(rows)
 }
 
 /// A host with containers and policies, and its peer.
@@ -141,6 +160,8 @@ impl Node {
             spares,
             stage,
         };
+        // An admin's subnet needs no approval, and would give each container a route at its attach.
+        node.weft(&["route", "--remove", SUBNET, "host2"])?;
         for (number, container) in node.stage.containers.iter().enumerate() {
             node.attach(container, number % APPLICATIONS)?;
         }
