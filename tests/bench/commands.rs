@@ -30,7 +30,7 @@ const SUBNET: &str = "192.168.12.0/24";
 enum Step {
     /// A call for each of the `REPEATS` spare containers.
     Each(fn(&Node, &Container) -> Result<()>),
-    /// A call for the one container whose pod is there before and after the others.
+    /// A call for the pod that is added first and deleted last.
     First(fn(&Node, &Container) -> Result<()>),
     /// One command that changes every container.
     Once(&'static [&'static str]),
@@ -43,7 +43,7 @@ const STEPS: [(&str, Step); 14] = [
         "detach",
         Step::Each(|node, spare| node.weft(&["detach", spare.netns().name()])),
     ),
-    // It makes the host a gateway, which happens once on a node.
+    // The first pod also exposes the host, so it is timed separately.
     ("the first CNI ADD", Step::First(Node::add)),
     ("CNI ADD", Step::Each(Node::add)),
     (
@@ -160,7 +160,7 @@ impl Node {
             spares,
             stage,
         };
-        // An admin's subnet needs no approval, and would give each container a route at its attach.
+        // host2 is an admin, so its subnet is routed already. Start without it.
         node.weft(&["route", "--remove", SUBNET, "host2"])?;
         for (number, container) in node.stage.containers.iter().enumerate() {
             node.attach(container, number % APPLICATIONS)?;

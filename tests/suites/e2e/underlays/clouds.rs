@@ -196,7 +196,7 @@ fn check(
     Ok(())
 }
 
-/// Returns the address and port that a NAT with one mapping gives a host.
+/// Returns a host's public address and port behind a NAT with endpoint-independent mapping.
 fn mapped(underlay: &Underlay, node: usize) -> SocketAddr {
     let Machine { cloud, number, .. } = underlay.machines[node];
     let nat = underlay.clouds[usize::from(cloud)].nat;
