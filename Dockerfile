@@ -8,7 +8,7 @@
 # The results are for Docker's own architecture. For another, add --platform linux/amd64.
 
 # Any Debian image with Cargo in its PATH will do.
-ARG BASE=rust:1.95.0-bookworm
+ARG BASE=rust:1.100.1-bookworm
 
 FROM ${BASE} AS source
 RUN apt-get update \

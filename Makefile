@@ -2,7 +2,10 @@
 # `make help` lists the targets that are marked with ##, and `make help-all` also those with ###.
 
 CARGO ?= cargo
-TARGET := $(or $(CARGO_TARGET_DIR),$(CURDIR)/target)
+TARGET := $(or $(shell CARGO=$(CARGO) tests/scripts/target.sh 2>/dev/null),$(CURDIR)/target)
+# Where tests find Weft's programs, and benchmarks those of others.
+export WEFT_BIN_DIR := $(TARGET)/debug
+export WEFT_BENCH_DIR := $(TARGET)/bench
 # Tests and demos create network namespaces. WEFT_SUDO=no keeps them from using sudo for that.
 export WEFT_SUDO ?= yes
 # Each target selects its own tests, so Cargo's runner must not leave out the slow ones.

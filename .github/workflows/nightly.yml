@@ -39,7 +39,7 @@ jobs:
           - e2e-rollout
           - e2e-conformance
     container:
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       # The tests make namespaces, and containerd cannot keep its layers on an overlay.
       options: --privileged --volume /tmp
     steps:
@@ -68,7 +68,7 @@ jobs:
         with:
           persist-credentials: false
       - run: >-
-          docker run --rm --volume "$PWD:/weft" --workdir /weft rust:1.95.0-bookworm
+          docker run --rm --volume "$PWD:/weft" --workdir /weft rust:1.100.1-bookworm
           sh -c "git config --global --add safe.directory '*' && rustup target add x86_64-unknown-linux-musl && make image"
       - run: echo "$PWD/target/static/x86_64/bin" >>"$GITHUB_PATH"
       - run: kind create cluster --config examples/daemonset/kind.yaml

@@ -18,7 +18,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 75
     container:
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       # The tests make namespaces, and containerd cannot keep its layers on an overlay.
       options: --privileged --volume /tmp
     steps:

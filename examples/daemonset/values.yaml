@@ -4,7 +4,7 @@
 # The image of all containers. Set a digest (sha256:…) to pin it regardless of the tag.
 image:
   repository: weft.invalid/weft
-  tag: "0.2.0"
+  tag: "0.3.0"
   digest: ""
   pullPolicy: IfNotPresent
 

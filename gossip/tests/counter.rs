@@ -1,6 +1,7 @@
 //! Runs `examples/counter.rs` as three processes on the loopback interface.
 
 use std::io::{BufRead as _, BufReader};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
@@ -12,8 +13,8 @@ struct Counter {
 
 impl Counter {
     fn start(arguments: &[&str]) -> Self {
-        let test = std::env::current_exe().expect("the test has a path");
-        let mut process = Command::new(test.with_file_name("../examples/counter"))
+        let programs = std::env::var_os("WEFT_BIN_DIR").expect("Cargo's runner has set it");
+        let mut process = Command::new(Path::new(&programs).join("examples/counter"))
             .arg("127.0.0.1:0")
             .args(arguments)
             .stdout(Stdio::piped())

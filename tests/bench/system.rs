@@ -6,7 +6,7 @@ mod policies;
 mod weft;
 mod wireguard;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -150,7 +150,9 @@ impl System {
 
 /// Returns the path of a program that `peers.sh` has put into the target directory.
 fn peer_program(name: &str) -> Result<PathBuf> {
-    let program = std::env::current_exe()?.with_file_name(format!("../bench/{name}"));
+    let directory =
+        std::env::var_os("WEFT_BENCH_DIR").context("WEFT_BENCH_DIR is not set; use make")?;
+    let program = Path::new(&directory).join(name);
     ensure!(
         program.exists(),
         "there is no {}; tests/bench/peers.sh fetches it",

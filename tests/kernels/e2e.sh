@@ -8,6 +8,8 @@ cd "$here/../.."
 [ $# -gt 0 ] || set -- 12 13
 # Debian's kernels have every protocol that a test may ask for.
 export WEFT_ALL_PROTOCOLS=1 RUST_LIB_BACKTRACE=0
+WEFT_BIN_DIR=$(tests/scripts/target.sh)/debug
+export WEFT_BIN_DIR
 
 declare -A path_of filters_of
 while read -r program filter mark; do
@@ -16,7 +18,7 @@ while read -r program filter mark; do
     path_of[$program]=$("${CARGO:-cargo}" test --quiet --workspace --features weft-cni/faults \
       --config .cargo/optimised.toml --test "$program" --no-run \
       --message-format json-render-diagnostics |
-      sed -n "s|.*\"executable\":\"\([^\"]*/deps/$program-[0-9a-f]*\)\".*|\1|p")
+      jq -r 'select(.profile.test) | .executable // empty')
   fi
   if [ -z "$("${path_of[$program]}" --list --format terse "$filter")" ]; then
     echo "e2e.sh: no test of $program has \`$filter\` in its name; correct tests.txt" >&2
@@ -29,7 +31,7 @@ script='cd tests; uname -sr; code=0'
 for program in "${!filters_of[@]}"; do
   script+="; ${path_of[$program]@Q} --test-threads=2 ${filters_of[$program]} || code=1"
 done
-weft=${CARGO_TARGET_DIR:-$PWD/target}/debug/weft
+weft=$WEFT_BIN_DIR/weft
 for name in ipvs wireguard neighbours; do
   [ -n "${QUICK:-}" ] || script+="; kernels/$name.sh ${weft@Q} || code=1"
 done

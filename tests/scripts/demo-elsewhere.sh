@@ -13,5 +13,6 @@ cd "$disk"
 install /dev/fd/3 weft
 install /dev/fd/4 playground
 install /dev/fd/5 as-root.sh
-setpriv --reuid 65534 --regid 65534 --clear-groups env -u WEFT_BIN -u TMPDIR WEFT_SUDO=no \
+setpriv --reuid 65534 --regid 65534 --clear-groups env -u WEFT_BIN -u WEFT_BIN_DIR -u TMPDIR \
+  WEFT_SUDO=no \
   ./as-root.sh "$disk/playground" <<<quit >/dev/null

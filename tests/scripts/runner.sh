@@ -12,8 +12,11 @@ here=$(dirname "$0")
 export WEFT_SUDO=${WEFT_SUDO:-no}
 binary=$1
 name=$(basename "${binary%-*}")
-# `cargo run` and doc tests come here too.
-[[ $binary == */deps/* && " $* " != *" --list "* ]] || exec "$@"
+# Tests find Weft's programs here.
+WEFT_BIN_DIR=${WEFT_BIN_DIR:-$("$here/target.sh")/debug}
+export WEFT_BIN_DIR
+# `cargo run` and doc tests come here too, but their binaries have no hash in their names.
+[[ $binary =~ -[0-9a-f]{16}$ && " $* " != *" --list "* ]] || exec "$@"
 
 list() { # BINARY ARGUMENT...
   "$@" --list | sed -n 's/: test$//p' | sort

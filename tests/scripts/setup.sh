@@ -111,7 +111,7 @@ case $part in
     want dpkg-shlibdeps=dpkg-dev
     ;;
   kernels)
-    want qemu-system-x86_64=qemu-system-x86 busybox=busybox-static depmod=kmod xz=xz-utils
+    want qemu-system-x86_64=qemu-system-x86 busybox=busybox-static depmod=kmod xz=xz-utils jq=jq
     want ipvsadm=ipvsadm nc.openbsd=netcat-openbsd wg=wireguard-tools
     ;;
   kubernetes)

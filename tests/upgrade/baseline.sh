@@ -5,7 +5,7 @@
 #   WEFT_BASELINE=v0.1.0   another commit
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
+target=$(tests/scripts/target.sh)
 programs=(weft weft-net weft-docker weft-kube weft-connectivity)
 
 fail() {
@@ -13,21 +13,11 @@ fail() {
   exit 1
 }
 
-# Cargo would take the baseline's crates for ours if both shared a target directory. So it gets a
-# copy of the dependencies.
-copy_dependencies() { # TARGET-DIRECTORY
-  [ -d "$target/debug/deps" ] || return 0
-  mkdir -p "$1/debug"
-  (cd "$target/debug" &&
-    tar -c --format=posix --exclude='*weft[-_]*' .fingerprint build deps/lib* deps/*.d) |
-    tar -x -C "$1/debug"
-}
-
+# In a target directory of its own, because Cargo would take the baseline's crates for ours.
 build() { # COMMIT DIRECTORY
   rm -rf "$2"
   mkdir -p "$2/source"
   git archive "$1" | tar -x -C "$2/source"
-  copy_dependencies "$2/target"
   (cd "$2/source" &&
     ${CARGO:-cargo} build --locked --workspace --target-dir "$2/target" "${programs[@]/#/--bin=}")
   install -D -t "$2/bin.new" "${programs[@]/#/$2/target/debug/}"

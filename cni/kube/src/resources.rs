@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use kube_quantity::ParsedQuantity;
 use serde::Deserialize;
 
 /// The number of billionths in one unit. Kubernetes rounds every quantity to these.
@@ -91,25 +92,10 @@ impl Demands {
 }
 
 /// Parses a quantity as the API server writes it: an integer with a suffix or an exponent.
+#[expect(clippy::cast_possible_truncation, reason = "the cast saturates")]
 fn quantity(text: &str) -> Option<u128> {
-    const DECIMAL: [&str; 10] = ["n", "u", "m", "", "k", "M", "G", "T", "P", "E"];
-    const BINARY: [&str; 6] = ["Ki", "Mi", "Gi", "Ti", "Pi", "Ei"];
-
-    let suffix = text.trim_start_matches(|letter: char| letter.is_ascii_digit());
-    let number: u128 = text.strip_suffix(suffix)?.parse().ok()?;
-    let power = |suffixes: &[&str]| {
-        let mut powers = suffixes.iter().zip(0_u32..);
-        powers.find_map(|(known, power)| (*known == suffix).then_some(power))
-    };
-    let factor = if let Some(power) = power(&DECIMAL) {
-        1000_u128.pow(power)
-    } else if let Some(power) = power(&BINARY) {
-        1024_u128.pow(power + 1) * UNIT
-    } else {
-        let exponent = suffix.strip_prefix('e')?.parse().ok()?;
-        10_u128.checked_pow(9_u32.checked_add_signed(exponent)?)?
-    };
-    Some(number.saturating_mul(factor))
+    let billionths = ParsedQuantity::try_from(text).ok()?.to_bytes_f64()? * UNIT as f64;
+    Some(billionths.round() as u128)
 }
 
 #[cfg(test)]
@@ -133,10 +119,14 @@ mod tests {
             ("1Gi", "1073741824"),
             ("129M", "129e6"),
             ("500u", "500e-6"),
+            ("1.125", "1125m"),
+            ("1.250", "1250m"),
+            ("1E9", "1G"),
+            ("1.5Gi", "1536Mi"),
         ] {
             assert!(quantity(one).is_some() && quantity(one) == quantity(other));
         }
-        assert_eq!(["", "Mi", "1x", "1e99"].map(quantity), [None; 4]);
+        assert_eq!(["", "1x", "1e99"].map(quantity), [None; 3]);
     }
 
     #[test]

@@ -169,7 +169,7 @@ impl Prerequisites {
     /// Fails if a netlink request fails or times out.
     pub async fn keep_addresses(&mut self, needs: &Needs) -> Result<Vec<Problem>, Error> {
         let messages = all("addresses", "list", || {
-            self.kernel.handle.address().get().execute()
+            self.kernel.handle.address().dump().execute()
         })
         .await?;
         let mut problems = Vec::new();

@@ -9,17 +9,16 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::{Mutex, PoisonError};
 
+use libc::NETLINK_ROUTE;
 use netlink_packet_core::{
-    NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkBuffer, NetlinkMessage,
-    NetlinkPayload, Parseable,
+    Emitable as _, NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkBuffer,
+    NetlinkMessage, NetlinkPayload,
 };
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_sys::Socket;
-use netlink_sys::protocols::NETLINK_ROUTE;
 
-use super::interrupted::{DUMPS, INTERRUPTED};
+use super::netlink::{DUMPS, INTERRUPTED};
 use super::retrying::retry;
-use super::sys;
 use crate::error::Error;
 
 /// The maximum number of requests in a batch. The socket's receive buffer can hold an error reply
@@ -81,8 +80,8 @@ impl Batches {
     /// Wraps a netlink socket that another process opened. The socket is made non-blocking, because
     /// a read would hang if that process consumed the reply first.
     pub(crate) fn through(netlink: OwnedFd) -> io::Result<Self> {
-        let socket = sys::plain_netlink_socket(netlink);
-        socket.set_non_blocking(true)?;
+        let socket = Socket::from(netlink);
+        socket.set_nonblocking(true)?;
         // Stay clear of the other users of the socket, whose sequence numbers start at 0.
         Ok(Self(Mutex::new((socket, u32::MAX / 2))))
     }
@@ -144,16 +143,15 @@ impl Batches {
         for (at, (request, flags)) in requests.into_iter().enumerate() {
             *number = number.wrapping_add(1);
             let ack = if at == last { NLM_F_ACK } else { 0 };
-            append(&mut bytes, (request, flags | ack), *number);
+            append(&mut bytes, (request, flags | ack), *number)?;
         }
         retry(|| socket.send(&bytes, 0))?;
 
         let mut refused = Vec::new();
-        let mut datagram = Vec::with_capacity(REPLY);
+        let mut datagram = [0; REPLY];
         loop {
-            datagram.clear();
-            retry(|| socket.recv(&mut datagram, 0))?;
-            let reply = read(&datagram)?;
+            let length = retry(|| socket.recv(&mut datagram, 0))?;
+            let reply = read(&datagram[..length])?;
             // Skip replies to earlier batches, which are left in the socket after a failed read.
             let at = usize::try_from(reply.header.sequence_number.wrapping_sub(first));
             let Some(at) = at.ok().filter(|at| *at <= last) else {
@@ -164,8 +162,7 @@ impl Batches {
                     each(message);
                     continue;
                 }
-                // An error message without a code is an ACK.
-                NetlinkPayload::Error(error) if error.code.is_some() => {
+                NetlinkPayload::Error(error) if !error.is_ack() => {
                     refused.push((at, error.to_io()))
                 }
                 _ => {}
@@ -220,18 +217,16 @@ fn dump_once(
     choose: &dyn Fn(&[u8]) -> Skim,
     each: &mut dyn FnMut(RouteNetlinkMessage),
 ) -> io::Result<bool> {
-    let mut bytes = Vec::with_capacity(DUMP_PART);
-    append(&mut bytes, (request.clone(), NLM_F_DUMP), 1);
-    retry(|| socket.send(&bytes, 0))?;
+    send(socket, (request.clone(), NLM_F_DUMP), 1)?;
+    let mut bytes = vec![0; DUMP_PART];
     let mut is_complete = true;
     loop {
-        bytes.clear();
         // The kernel queues the next part during a read, so there is nothing to wait for.
-        retry(|| socket.recv(&mut bytes, libc::MSG_DONTWAIT))?;
-        let mut rest = &bytes[..];
+        let length = retry(|| socket.recv(&mut bytes, libc::MSG_DONTWAIT))?;
+        let mut rest = &bytes[..length];
         while !rest.is_empty() {
             let raw = rest;
-            let message = NetlinkBuffer::new_checked(raw).map_err(unreadable)?;
+            let message = NetlinkBuffer::new(raw).map_err(unreadable)?;
             let aligned = (message.length() as usize).next_multiple_of(4);
             rest = raw.get(aligned..).unwrap_or_default();
             is_complete &= message.flags() & NLM_F_DUMP_INTR == 0;
@@ -244,9 +239,11 @@ fn dump_once(
             }
             match read(raw)?.payload {
                 NetlinkPayload::InnerMessage(row) => each(row),
-                NetlinkPayload::Done(done) if done.code >= 0 => return Ok(is_complete),
                 NetlinkPayload::Done(done) => {
-                    return Err(io::Error::from_raw_os_error(done.code.saturating_neg()));
+                    return match done.code {
+                        None | Some(0..) => Ok(is_complete),
+                        Some(code) => Err(io::Error::from_raw_os_error(code.saturating_neg())),
+                    };
                 }
                 NetlinkPayload::Error(error) => return Err(error.to_io()),
                 _ => {}
@@ -255,21 +252,26 @@ fn dump_once(
     }
 }
 
+/// Sends one request.
+pub(crate) fn send(socket: &Socket, request: Request, sequence_number: u32) -> io::Result<()> {
+    let mut bytes = Vec::new();
+    append(&mut bytes, request, sequence_number)?;
+    retry(|| socket.send(&bytes, 0)).map(drop)
+}
+
 /// Encodes a request at the end of `bytes`.
-pub(super) fn append(bytes: &mut Vec<u8>, (request, flags): Request, sequence_number: u32) {
+fn append(bytes: &mut Vec<u8>, (request, flags): Request, sequence_number: u32) -> io::Result<()> {
     let mut message = NetlinkMessage::from(request);
     message.header.flags = NLM_F_REQUEST | flags;
     message.header.sequence_number = sequence_number;
-    message.finalize();
-    let start = bytes.len();
-    bytes.resize(start + message.buffer_len().next_multiple_of(4), 0);
-    message.serialize(&mut bytes[start..]);
+    message.emit(bytes).map_err(io::Error::other)?;
+    bytes.resize(bytes.len().next_multiple_of(4), 0);
+    Ok(())
 }
 
 /// Parses the first message of a datagram.
-pub(super) fn read(reply: &[u8]) -> io::Result<NetlinkMessage<RouteNetlinkMessage>> {
-    let message = NetlinkBuffer::new_checked(&reply).map_err(unreadable)?;
-    NetlinkMessage::parse(&message).map_err(unreadable)
+pub(crate) fn read(reply: &[u8]) -> io::Result<NetlinkMessage<RouteNetlinkMessage>> {
+    NetlinkMessage::deserialize(reply).map_err(unreadable)
 }
 
 fn unreadable(error: impl std::fmt::Display) -> io::Error {

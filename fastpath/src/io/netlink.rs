@@ -1,26 +1,26 @@
 //! A netlink connection to the kernel of one namespace. Every request has a timeout.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::Future;
+use std::future::{Future, ready};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{Stream, StreamExt, TryStreamExt};
-use netlink_packet_core::{NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
+use libc::NETLINK_ROUTE;
+use netlink_packet_core::{
+    NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
+};
 use netlink_packet_route::RouteNetlinkMessage;
-use netlink_packet_route::link::{LinkExtentMask, LinkMessage};
+use netlink_packet_route::link::{LinkAttribute, LinkExtMask, LinkMessage};
 use netlink_sys::AsyncSocket as _;
-use netlink_sys::protocols::NETLINK_ROUTE;
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
+use rtnetlink::proto::NetlinkProtoError;
 use rtnetlink::{Handle, LinkMessageBuilder, LinkUnspec};
 
-use super::interrupted::{DUMPS, INTERRUPTED};
 use super::removal::Removal;
 use super::retrying::Retrying;
-use super::sys;
 use crate::error::Error;
 
 /// The timeout for one netlink request. The kernel replies at once unless the RTNL lock is held.
@@ -30,6 +30,11 @@ pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// delay between retries.
 const ATTEMPTS: usize = 100;
 const PAUSE: Duration = Duration::from_millis(5);
+/// The errno of a dump during which the table changed (`NLM_F_DUMP_INTR`). It may have skipped rows
+/// that existed all along.
+pub(super) const INTERRUPTED: i32 = libc::EINTR;
+/// How often a dump is made before its interruption counts as a failure.
+pub(super) const DUMPS: usize = 10;
 /// How often the interfaces are dumped before interrupted dumps must do. While containers come and
 /// go, the kernel may interrupt every one.
 const LINK_DUMPS: usize = 3;
@@ -76,11 +81,8 @@ impl Kernel {
     pub(crate) fn strict() -> Result<Self, Error> {
         let failed = |error: io::Error| Error::kernel("netlink socket", "open", &error);
         let socket = Retrying::new(NETLINK_ROUTE).map_err(failed)?;
-        socket
-            .socket_ref()
-            .set_netlink_get_strict_chk(true)
-            .map_err(failed)?;
-        let (connection, handle, _) = rtnetlink::from_socket(socket);
+        let (connection, handle, _) =
+            rtnetlink::from_socket_with_strict_check(socket).map_err(failed)?;
         tokio::spawn(connection);
         Ok(Self {
             handle,
@@ -97,8 +99,8 @@ impl Kernel {
             .map_err(|error| Error::kernel("container's netlink socket", "use", &error))?;
         let failed =
             |error: io::Error| Error::kernel("netlink socket of the container", "use", &error);
-        let socket = sys::netlink_socket(copy).map_err(failed)?;
-        let (connection, handle, _) = rtnetlink::from_socket(Retrying::from(socket));
+        let socket = Retrying::from_socket(copy.into()).map_err(failed)?;
+        let (connection, handle, _) = rtnetlink::from_socket(socket);
         tokio::spawn(connection);
         Ok(Self {
             handle,
@@ -120,19 +122,37 @@ impl Kernel {
         message: RouteNetlinkMessage,
         flags: u16,
     ) -> Result<Vec<RouteNetlinkMessage>, rtnetlink::Error> {
+        match self.exchange(message, flags).await? {
+            (replies, true) => Ok(replies),
+            (_, false) => Err(rtnetlink::Error::IncompleteDump),
+        }
+    }
+
+    /// Returns all replies to a request, and whether they came without interruption. The requests
+    /// of `rtnetlink` stop at an interruption instead.
+    async fn exchange(
+        &self,
+        message: RouteNetlinkMessage,
+        flags: u16,
+    ) -> Result<(Vec<RouteNetlinkMessage>, bool), rtnetlink::Error> {
         let mut request = NetlinkMessage::from(message);
         request.header.flags = NLM_F_REQUEST | flags;
-        let mut answers = self.handle.clone().request(request)?;
+        let answers = self.handle.request(request)?;
+        let mut answers = answers.filter(|answer| ready(is_readable(answer)));
         let mut found = Vec::new();
-        while let Some(answer) = answers.next().await {
-            if let NetlinkPayload::Error(error) = answer.payload {
-                return Err(rtnetlink::Error::NetlinkError(error));
-            }
-            if let NetlinkPayload::InnerMessage(inner) = answer.payload {
-                found.push(inner);
+        let mut is_complete = true;
+        while let Some(answer) = answers.try_next().await? {
+            is_complete &= answer.header.flags & NLM_F_DUMP_INTR == 0;
+            match answer.payload {
+                NetlinkPayload::InnerMessage(inner) => found.push(inner),
+                NetlinkPayload::Error(error) if !error.is_ack() => {
+                    return Err(rtnetlink::Error::NetlinkError(error));
+                }
+                NetlinkPayload::Done(done) => is_complete &= done.code.unwrap_or_default() >= 0,
+                _ => {}
             }
         }
-        Ok(found)
+        Ok((found, is_complete))
     }
 
     /// Lists all interfaces. If every dump is interrupted, it looks up those that the last one
@@ -160,33 +180,28 @@ impl Kernel {
 
     /// Returns the interfaces of one dump by their index, and whether it ran without interruption.
     async fn dump_links(&self) -> Result<(BTreeMap<u32, LinkMessage>, bool), rtnetlink::Error> {
-        let mut links = BTreeMap::new();
-        let request = self.handle.link().get().set_filter_mask(
-            netlink_packet_route::AddressFamily::Unspec,
-            vec![LinkExtentMask::SkipStats],
-        );
-        let mut rows = pin!(request.execute());
-        while let Some(row) = rows.next().await {
-            if let Err(rtnetlink::Error::NetlinkError(error)) = &row
-                && error.raw_code() == -INTERRUPTED
-            {
-                return Ok((links, false));
-            }
-            let link = row?;
-            links.insert(link.header.index, link);
-        }
-        Ok((links, true))
+        let mut query = LinkMessage::default();
+        query
+            .attributes
+            .push(LinkAttribute::ExtMask(LinkExtMask::SkipStats));
+        let request = RouteNetlinkMessage::GetLink(query);
+        let (rows, is_complete) = self.exchange(request, NLM_F_DUMP).await?;
+        let links = rows.into_iter().filter_map(|row| match row {
+            RouteNetlinkMessage::NewLink(link) => Some((link.header.index, link)),
+            _ => None,
+        });
+        Ok((links.collect(), is_complete))
     }
 
     /// Looks up an interface by its index; None if there is none.
     pub(crate) async fn link_at(&self, index: u32) -> Result<Option<LinkMessage>, Error> {
-        let request = || self.handle.link().get().match_index(index).execute();
+        let request = || self.handle.link().dump().match_ifindex(index).execute();
         link_if_present(all(&format!("interface {index}"), "look up", request).await)
     }
 
     /// Looks up an interface by its name; None if there is none.
     pub(crate) async fn link(&self, name: &str) -> Result<Option<LinkMessage>, Error> {
-        let request = || self.handle.link().get().match_name(name).execute();
+        let request = || self.handle.link().dump().match_name(name).execute();
         link_if_present(all(name, "look up", request).await)
     }
 }
@@ -224,7 +239,20 @@ pub(crate) async fn all<T, S: Stream<Item = Result<T, rtnetlink::Error>>>(
     operation: &'static str,
     dump: impl Fn() -> S,
 ) -> Result<Vec<T>, Error> {
-    retry_while_busy(object, operation, || dump().try_collect()).await
+    retry_while_busy(object, operation, || {
+        dump().filter(|row| ready(is_readable(row))).try_collect()
+    })
+    .await
+}
+
+/// Whether a reply could be decoded. One odd object of another program must not fail a whole dump.
+fn is_readable<T>(reply: &Result<T, rtnetlink::Error>) -> bool {
+    use rtnetlink::Error::NetlinkProtoError as Protocol;
+    let Err(Protocol(NetlinkProtoError::MalformedMessage { error, .. })) = reply else {
+        return true;
+    };
+    tracing::debug!(%error, "skipping an unreadable netlink message");
+    false
 }
 
 /// Retries a request while the kernel returns `EBUSY`, and repeats a dump that it has interrupted.
@@ -255,16 +283,81 @@ fn reason(error: rtnetlink::Error) -> io::Error {
     match &error {
         rtnetlink::Error::NetlinkError(message) => message.to_io(),
         rtnetlink::Error::RequestFailed => io::Error::other("the netlink socket is closed"),
-        rtnetlink::Error::UnexpectedMessage(_)
-        | rtnetlink::Error::NamespaceError(_)
-        | rtnetlink::Error::InvalidHardwareAddress(_)
-        | rtnetlink::Error::InvalidIp(_)
-        | rtnetlink::Error::InvalidAddress(..)
-        | rtnetlink::Error::InvalidNla(_) => io::Error::other(error.to_string()),
+        rtnetlink::Error::IncompleteDump => io::Error::from_raw_os_error(INTERRUPTED),
+        _ => io::Error::other(error),
     }
 }
 
 /// Starts a link message for the interface with this name.
 pub(crate) fn named(name: &str) -> LinkMessageBuilder<LinkUnspec> {
     LinkUnspec::new_with_name(name)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::pin::pin;
+    use std::process::Command;
+
+    use futures_util::{FutureExt as _, stream};
+    use netlink_packet_core::{DecodeError, NetlinkHeader};
+    use nix::sched::{CloneFlags, unshare};
+
+    use super::*;
+
+    fn add_bridges(count: usize) {
+        let script = format!("for n in $(seq {count}); do ip link add type bridge || exit; done");
+        let status = Command::new("sh").args(["-c", &script]).status();
+        assert!(status.unwrap().success());
+    }
+
+    #[tokio::test]
+    async fn an_interrupted_dump_of_links_is_read_to_its_end() {
+        unshare(CloneFlags::CLONE_NEWNET).unwrap();
+        // Enough for several parts.
+        add_bridges(200);
+        let kernel = Kernel::open().unwrap();
+        let mut dump = pin!(kernel.dump_links());
+        let (links, is_complete) = loop {
+            if let Some(result) = dump.as_mut().now_or_never() {
+                break result.unwrap();
+            }
+            tokio::task::yield_now().await;
+            add_bridges(1);
+        };
+        assert!(!is_complete && links.len() > 200);
+        assert!(kernel.dump_links().await.unwrap().1);
+    }
+
+    #[tokio::test]
+    async fn an_interrupted_dump_is_repeated_a_limited_number_of_times() {
+        for interruptions in [0, 1, DUMPS - 1, DUMPS, usize::MAX] {
+            let made = Cell::new(0);
+            let dump = || {
+                let number = made.replace(made.get() + 1);
+                let end = (number < interruptions).then_some(Err(rtnetlink::Error::IncompleteDump));
+                stream::iter([Ok(number)].into_iter().chain(end))
+            };
+            let rows = all("rows", "list", dump).await.ok();
+            assert_eq!(rows, (interruptions < DUMPS).then(|| vec![interruptions]));
+            assert!(made.get() <= DUMPS);
+        }
+    }
+
+    #[tokio::test]
+    async fn an_unreadable_row_does_not_fail_its_dump() {
+        let dump = || {
+            let unreadable = NetlinkProtoError::MalformedMessage {
+                header: NetlinkHeader::default(),
+                source: netlink_sys::SocketAddr::new(0, 0),
+                error: DecodeError::from("odd"),
+            };
+            stream::iter([
+                Ok(1),
+                Err(rtnetlink::Error::NetlinkProtoError(unreadable)),
+                Ok(2),
+            ])
+        };
+        assert_eq!(all("rows", "list", dump).await.unwrap(), [1, 2]);
+    }
 }

@@ -15,11 +15,11 @@ use std::io;
 use std::sync::{Mutex, PoisonError};
 
 use futures_util::future::join_all;
+use libc::NETLINK_ROUTE;
 use netlink_packet_core::{NLM_F_ACK, NetlinkPayload};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{LinkAttribute, LinkMessage};
 use netlink_sys::Socket;
-use netlink_sys::protocols::NETLINK_ROUTE;
 use rtnetlink::LinkUnspec;
 use tokio::sync::oneshot;
 
@@ -51,19 +51,17 @@ impl Removal {
         let (socket, number) = &mut *guard;
         *number = number.wrapping_add(1);
         let request = (RouteNetlinkMessage::DelLink(which), NLM_F_ACK);
-        let mut bytes = Vec::new();
-        batch::append(&mut bytes, request, *number);
-        socket.send(&bytes, 0)?;
+        batch::send(socket, request, *number)?;
 
         loop {
-            let mut datagram = Vec::with_capacity(batch::REPLY);
-            socket.recv(&mut datagram, 0)?;
-            let answer = batch::read(&datagram)?;
+            let mut datagram = [0; batch::REPLY];
+            let length = socket.recv(&mut datagram, 0)?;
+            let answer = batch::read(&datagram[..length])?;
             // Other sequence numbers are replies to earlier requests, left in the socket after a
             // failed read.
             if answer.header.sequence_number == *number {
                 if let NetlinkPayload::Error(error) = answer.payload
-                    && error.code.is_some()
+                    && !error.is_ack()
                 {
                     return Err(error.to_io());
                 }
@@ -92,7 +90,7 @@ pub(crate) async fn many(
         }
     }
     for (name, index) in links {
-        if let Err(error) = remove(kernel, name, LinkUnspec::new_with_index(*index).build()).await
+        if let Err(error) = remove(kernel, name, LinkUnspec::new_with_ifindex(*index).build()).await
             && !error.is(&[libc::ENODEV])
         {
             failed.insert(name.clone(), error);
@@ -108,7 +106,9 @@ async fn remove_group(kernel: &Kernel, links: &BTreeMap<String, u32>) -> bool {
         return true;
     };
     let regroup = links.iter().map(|(name, index)| async move {
-        let message = LinkUnspec::new_with_index(*index).link_group(group).build();
+        let message = LinkUnspec::new_with_ifindex(*index)
+            .link_group(group)
+            .build();
         let request = kernel.handle.link().change(message).execute();
         ask(name, "set the link group of", request).await
     });

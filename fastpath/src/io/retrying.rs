@@ -1,42 +1,23 @@
 //! A netlink socket that survives temporary errors.
 //!
-//! `netlink-proto` treats any failed system call as fatal: later requests get no reply, and a dump
-//! in progress ends early as if it were complete. But under memory pressure the kernel may fail one
-//! call and accept the next, so this wrapper retries transient errors. If they persist, the request
-//! is dropped like a lost datagram, and the caller retries after its timeout.
+//! `netlink-proto` treats any failed system call as fatal, and fails all later requests. But under
+//! memory pressure the kernel may fail one call and accept the next, so this wrapper retries
+//! transient errors. If they persist, the request is dropped like a lost datagram, and the caller
+//! retries after its timeout.
 
-use std::cell::RefCell;
 use std::io;
 use std::task::{Context, Poll, ready};
 
-use bytes::BufMut;
 use netlink_sys::{AsyncSocket, Socket, SocketAddr, TokioSocket};
 
-use super::interrupted::Interruptions;
 use crate::error::TEMPORARY;
 
 /// The maximum number of attempts for one system call.
 const ATTEMPTS: usize = 8;
 
-/// The size of the receive buffer in bytes: twice the largest part of an ordinary dump.
-const DATAGRAM: usize = 64 << 10;
-
-/// An async netlink socket that retries transient errors, and reports interrupted dumps.
+/// An async netlink socket that retries transient errors.
 pub(super) struct Retrying {
     socket: TokioSocket,
-    /// The last datagram. The caller's buffer cannot be read back.
-    datagram: RefCell<Vec<u8>>,
-    interruptions: RefCell<Interruptions>,
-}
-
-impl From<TokioSocket> for Retrying {
-    fn from(socket: TokioSocket) -> Self {
-        Self {
-            socket,
-            datagram: RefCell::new(Vec::with_capacity(DATAGRAM)),
-            interruptions: RefCell::default(),
-        }
-    }
 }
 
 /// Whether an error is transient, so that retrying the call may succeed.
@@ -74,12 +55,8 @@ impl AsyncSocket for Retrying {
         self.socket.socket_ref()
     }
 
-    fn socket_mut(&mut self) -> &mut Socket {
-        self.socket.socket_mut()
-    }
-
-    fn new(protocol: isize) -> io::Result<Self> {
-        TokioSocket::new(protocol).map(Self::from)
+    fn from_socket(socket: Socket) -> io::Result<Self> {
+        TokioSocket::from_socket(socket).map(|socket| Self { socket })
     }
 
     fn poll_send(&self, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
@@ -97,26 +74,18 @@ impl AsyncSocket for Retrying {
             .map(|sent| sent.unwrap_or(Ok(buf.len())))
     }
 
-    fn poll_recv<B: BufMut>(&self, cx: &mut Context<'_>, buf: &mut B) -> Poll<io::Result<()>> {
+    fn poll_recv(&self, cx: &mut Context<'_>, buf: &mut [u8]) -> Poll<io::Result<usize>> {
         until_done(|| self.socket.poll_recv(cx, buf))
             .map(|read| read.unwrap_or_else(|| Err(overrun())))
     }
 
-    fn poll_recv_from<B: BufMut>(
+    fn poll_recv_from(
         &self,
         cx: &mut Context<'_>,
-        buf: &mut B,
-    ) -> Poll<io::Result<SocketAddr>> {
-        // This is the method with which `netlink-proto` reads.
-        let mut datagram = self.datagram.borrow_mut();
-        datagram.clear();
-        let read = ready!(until_done(|| self
-            .socket
-            .poll_recv_from(cx, &mut *datagram)));
-        let sender = read.unwrap_or_else(|| Err(overrun()))?;
-        self.interruptions.borrow_mut().expose(&mut datagram);
-        buf.put_slice(&datagram);
-        Poll::Ready(Ok(sender))
+        buf: &mut [u8],
+    ) -> Poll<io::Result<(usize, SocketAddr)>> {
+        until_done(|| self.socket.poll_recv_from(cx, buf))
+            .map(|read| read.unwrap_or_else(|| Err(overrun())))
     }
 
     fn poll_recv_from_full(&self, cx: &mut Context<'_>) -> Poll<io::Result<(Vec<u8>, SocketAddr)>> {

@@ -4,14 +4,13 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::AsFd as _;
 
 use ipnet::IpNet;
-use netlink_packet_core::{
-    NLM_F_ACK, NLM_F_CREATE, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload, NlasIterator,
-};
+use libc::NETLINK_ROUTE;
+use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NetlinkPayload, NlasIterator};
 use netlink_packet_route::route::{
-    RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
+    RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteNextHopAttribute, RouteProtocol,
+    RouteScope, RouteType, RouteVia,
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
-use netlink_sys::protocols::NETLINK_ROUTE;
 use rtnetlink::RouteMessageBuilder;
 
 use super::batch::Skim;
@@ -29,12 +28,12 @@ pub(crate) async fn add(kernel: &Kernel, device: &str, address: IpNet) -> Result
     let index = sys::index(kernel.socket()?, device)
         .map_err(|error| Error::kernel(&object, "add", &error))?;
     let mut route = match address {
-        IpNet::V4(net) => RouteMessageBuilder::<Ipv4Addr>::new()
+        IpNet::V4(net) => RouteMessageBuilder::<Ipv4Addr>::new_static()
             .destination_prefix(net.network(), net.prefix_len())
             .pref_source(net.addr())
             .scope(RouteScope::Link)
             .build(),
-        IpNet::V6(net) => RouteMessageBuilder::<Ipv6Addr>::new()
+        IpNet::V6(net) => RouteMessageBuilder::<Ipv6Addr>::new_static()
             .destination_prefix(net.network(), net.prefix_len())
             .priority(IPV6_METRIC)
             .build(),
@@ -63,23 +62,24 @@ pub(crate) async fn device_towards(
 /// there is no route. It does not block, because the kernel answers within `send`.
 pub fn interface_towards(destination: IpAddr, source: IpAddr) -> Option<String> {
     let bits = IpNet::from(destination).prefix_len();
-    let mut query = RouteMessageBuilder::<IpAddr>::new()
-        .destination_prefix(destination, bits)
-        .ok()?;
+    let mut query = RouteMessageBuilder::<IpAddr>::new().destination_prefix(destination, bits);
     if !source.is_unspecified() {
-        query = query.source_prefix(source, bits).ok()?;
+        if source.is_ipv4() != destination.is_ipv4() {
+            return None;
+        }
+        query = query.source_prefix(source, bits);
     }
-    let mut request = NetlinkMessage::from(RouteNetlinkMessage::GetRoute(query.build()));
-    request.header.flags = NLM_F_REQUEST;
-    request.finalize();
-    let mut bytes = vec![0; request.buffer_len()];
-    request.serialize(&mut bytes);
 
     let socket = netlink_sys::Socket::new(NETLINK_ROUTE).ok()?;
-    socket.set_non_blocking(true).ok()?;
-    socket.send(&bytes, 0).ok()?;
+    socket.set_nonblocking(true).ok()?;
+    batch::send(
+        &socket,
+        (RouteNetlinkMessage::GetRoute(query.build()), 0),
+        1,
+    )
+    .ok()?;
     let (reply, _) = socket.recv_from_full().ok()?;
-    let reply = NetlinkMessage::deserialize(&reply).ok()?;
+    let reply = batch::read(&reply).ok()?;
     let NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewRoute(route)) = reply.payload else {
         return None;
     };
@@ -93,9 +93,9 @@ pub(crate) async fn look_up(
 ) -> Result<Option<RouteMessage>, Error> {
     let bits = if towards.is_ipv4() { 32 } else { 128 };
     let query = RouteMessageBuilder::<IpAddr>::new().destination_prefix(towards, bits);
-    let Ok(query) = query else { return Ok(None) };
-    let query = query.build();
-    let answer = || kernel.handle.route().get(query.clone()).execute();
+    let lookup = kernel.handle.route().lookup(query.build());
+    let lookup = lookup.expect("the query has only a full-length destination");
+    let answer = || lookup.clone().execute();
     match all(&format!("route to {towards}"), "look up", answer).await {
         // Missing, unreachable, prohibited and blackhole routes each have an errno of their own.
         Err(Error::Kernel { errno: Some(_), .. }) => Ok(None),
@@ -118,11 +118,8 @@ pub(crate) async fn dump(
     inside: &Kernel,
     family: AddressFamily,
 ) -> Result<Vec<RouteMessage>, Error> {
-    let request = || inside.handle.route().get(query(family)).execute();
-    let mut routes = all("routes", "list", request).await?;
-    // For a family that it lacks, the kernel dumps the routes of all others.
-    routes.retain(|route| route.header.address_family == family);
-    Ok(routes)
+    let request = || inside.handle.route().dump().match_family(family).execute();
+    all("routes", "list", request).await
 }
 
 /// What a route is chosen by before it is parsed.
@@ -149,10 +146,9 @@ impl RouteKey {
             _ => return None,
         };
         let mut table = u32::from(table);
-        for attribute in NlasIterator::new(attributes) {
-            let attribute = attribute.ok()?;
+        for attribute in NlasIterator::new(attributes).ok()? {
             let value = attribute.value();
-            match (attribute.kind(), address) {
+            match (attribute.kind_bare(), address) {
                 (libc::RTA_TABLE, _) => table = u32::from_ne_bytes(value.try_into().ok()?),
                 (libc::RTA_DST, IpAddr::V4(_)) => address = <[u8; 4]>::try_from(value).ok()?.into(),
                 (libc::RTA_DST, _) => address = <[u8; 16]>::try_from(value).ok()?.into(),
@@ -222,8 +218,13 @@ pub(crate) fn follows_main(table: u32) -> bool {
 /// others, which may be many.
 pub(crate) async fn dump_filtered(filter: RouteMessage) -> Result<Vec<RouteMessage>, Error> {
     let kernel = Kernel::strict()?;
-    let request = || kernel.handle.route().get(filter.clone()).execute();
-    all("routes", "list", request).await
+    let mut request = kernel.handle.route().dump();
+    *request.message_mut() = filter;
+    match all("routes", "list", || request.clone().execute()).await {
+        // A table exists only once it has had a route.
+        Err(error) if error.is(&[libc::ENOENT]) => Ok(Vec::new()),
+        found => found,
+    }
 }
 
 fn skim(
@@ -240,7 +241,7 @@ fn skim(
 }
 
 fn query(family: AddressFamily) -> RouteMessage {
-    let mut query = RouteMessageBuilder::<Ipv4Addr>::new().build();
+    let mut query = RouteMessage::default();
     query.header.address_family = family;
     query
 }
@@ -261,25 +262,37 @@ pub(crate) fn interface(route: &RouteMessage) -> Option<u32> {
     })
 }
 
+/// The router of a next hop.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Gateway<'a> {
+    SameFamily(&'a RouteAddress),
+    OtherFamily(&'a RouteVia),
+}
+
 /// Returns the ifindex and the gateway of each next hop of a route.
-pub(crate) fn next_hops(route: &RouteMessage) -> Vec<(u32, Option<&RouteAttribute>)> {
+pub(crate) fn next_hops(route: &RouteMessage) -> Vec<(u32, Option<Gateway<'_>>)> {
     let mut hops = Vec::new();
     if let Some(index) = interface(route) {
-        hops.push((index, gateway(&route.attributes)));
+        let gateway = route.attributes.iter().find_map(|one| match one {
+            RouteAttribute::Gateway(address) => Some(Gateway::SameFamily(address)),
+            RouteAttribute::Via(address) => Some(Gateway::OtherFamily(address)),
+            _ => None,
+        });
+        hops.push((index, gateway));
     }
     for attribute in &route.attributes {
         if let RouteAttribute::MultiPath(paths) = attribute {
             for path in paths {
-                hops.push((path.interface_index, gateway(&path.attributes)));
+                let gateway = path.attributes.iter().find_map(|one| match one {
+                    RouteNextHopAttribute::Gateway(address) => Some(Gateway::SameFamily(address)),
+                    RouteNextHopAttribute::Via(address) => Some(Gateway::OtherFamily(address)),
+                    _ => None,
+                });
+                hops.push((path.interface_index, gateway));
             }
         }
     }
     hops
-}
-
-fn gateway(attributes: &[RouteAttribute]) -> Option<&RouteAttribute> {
-    let mut all = attributes.iter();
-    all.find(|one| matches!(one, RouteAttribute::Gateway(_) | RouteAttribute::Via(_)))
 }
 
 /// Returns the destination prefix of an IP route, or `None` for routes in the `local` table.

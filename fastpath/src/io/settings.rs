@@ -67,7 +67,7 @@ pub(crate) async fn write(kernel: &Kernel, path: &str, value: i32) -> Result<(),
         Some(_) | None => return Err(Error::kernel(path, "write", &error)),
     };
     let message = named(interface)
-        .append_extra_attribute(devconf(number, value.cast_unsigned()))
+        .append_attribute(devconf(number, value.cast_unsigned()))
         .build();
     let request = kernel.handle.link().change(message).execute();
     ask(path, "write", request).await

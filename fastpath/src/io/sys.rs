@@ -4,10 +4,8 @@
 use std::ffi::c_int;
 use std::io;
 use std::mem::size_of;
-use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, IntoRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 
-use netlink_sys::TokioSocket;
-use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use tokio::io::unix::AsyncFd;
 
 /// `ETH_SS_FEATURES`: the ethtool string set that holds the names of device features.
@@ -297,23 +295,4 @@ pub(crate) fn watch(socket: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     // SAFETY: the `AsyncFd` owns the descriptor, so it stays open and unchanged for as long as it
     // is registered.
     Ok(unsafe { AsyncFd::register(socket) }?)
-}
-
-/// Wraps a descriptor as a synchronous netlink socket.
-pub(crate) fn plain_netlink_socket(socket: OwnedFd) -> netlink_sys::Socket {
-    // SAFETY: we give up our ownership with `into_raw_fd`, so the new owner is the only one.
-    unsafe { netlink_sys::Socket::from_raw_fd(socket.into_raw_fd()) }
-}
-
-/// Registers a netlink socket with the runtime.
-pub(crate) fn netlink_socket(socket: OwnedFd) -> io::Result<TokioSocket> {
-    // `TokioSocket::from_raw_fd` panics if it cannot make the socket non-blocking or register it
-    // with the runtime. Try both steps first, so that a failure is returned as an error.
-    let flags = OFlag::from_bits_retain(fcntl(&socket, FcntlArg::F_GETFL)?);
-    fcntl(&socket, FcntlArg::F_SETFL(flags | OFlag::O_NONBLOCK))?;
-    // SAFETY: the `AsyncFd` owns the cloned descriptor, so the clone stays open until the `AsyncFd`
-    // is dropped.
-    drop(unsafe { AsyncFd::register(socket.try_clone()?) }?);
-    // SAFETY: we give up our ownership with `into_raw_fd`, so the new owner is the only one.
-    Ok(unsafe { TokioSocket::from_raw_fd(socket.into_raw_fd()) })
 }

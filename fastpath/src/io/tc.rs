@@ -7,7 +7,7 @@ use netlink_packet_core::{
 };
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::tc::{
-    TcAction, TcActionAttribute, TcActionMirror, TcActionMirrorOption, TcActionOption,
+    TcActionAttribute, TcActionGeneric, TcActionMirror, TcActionMirrorOption, TcActionOption,
     TcActionType, TcAttribute, TcBpfFlags, TcFilterBpf, TcFilterBpfOption, TcFilterU32Option,
     TcHandle, TcMessage, TcMirror, TcMirrorActionType, TcOption,
 };
@@ -17,11 +17,10 @@ use crate::error::Error;
 
 const CLSACT: &str = "clsact";
 /// The handle of an `ingress` or a `clsact` qdisc. An interface can have only one of the two.
-const HANDLE: TcHandle = TcHandle {
-    major: u16::MAX,
-    minor: 0,
-};
+const HANDLE: TcHandle = TcHandle::new(u16::MAX, 0);
 const TCA_BPF_ACT: u16 = 1;
+/// The type of the first attribute in a list of actions.
+const FIRST_ACTION: u16 = 1;
 const TCA_BPF_OPS_LEN: u16 = 4;
 const TCA_BPF_OPS: u16 = 5;
 /// `ETH_P_ALL`.
@@ -57,10 +56,10 @@ pub(crate) struct Filter {
 
 /// Returns the qdisc of each interface that has one, by ifindex.
 pub(crate) async fn qdiscs(kernel: &Kernel) -> Result<BTreeMap<u32, Qdisc>, Error> {
-    let request = RouteNetlinkMessage::GetQueueDiscipline(TcMessage::default());
+    let request = RouteNetlinkMessage::GetQdisc(TcMessage::default());
     let mut found = BTreeMap::new();
     for row in dump(kernel, "qdiscs", &request).await? {
-        if let RouteNetlinkMessage::NewQueueDiscipline(qdisc) = row
+        if let RouteNetlinkMessage::NewQdisc(qdisc) = row
             && qdisc.header.parent == TcHandle::CLSACT
         {
             let is_clsact = qdisc.attributes.contains(&kind(CLSACT));
@@ -87,7 +86,7 @@ impl Device<'_> {
     pub(crate) async fn add_clsact(&self) -> Result<(), Error> {
         let mut message = self.message(TcHandle::CLSACT, HANDLE);
         message.attributes.push(kind(CLSACT));
-        let request = RouteNetlinkMessage::NewQueueDiscipline(message);
+        let request = RouteNetlinkMessage::NewQdisc(message);
         self.send("add a qdisc to", request, NLM_F_CREATE | NLM_F_EXCL)
             .await
     }
@@ -95,7 +94,7 @@ impl Device<'_> {
     /// Removes the [`Qdisc`], with its filters.
     pub(crate) async fn remove_qdisc(&self) -> Result<(), Error> {
         let message = self.message(TcHandle::CLSACT, HANDLE);
-        let request = RouteNetlinkMessage::DelQueueDiscipline(message);
+        let request = RouteNetlinkMessage::DelQdisc(message);
         self.send("remove a qdisc from", request, 0).await
     }
 
@@ -104,13 +103,13 @@ impl Device<'_> {
         let mut message = self.filter_message(filter);
         let options = options(filter).into_iter().map(TcOption::Bpf).collect();
         message.attributes.push(TcAttribute::Options(options));
-        let request = RouteNetlinkMessage::NewTrafficFilter(message);
+        let request = RouteNetlinkMessage::NewFilter(message);
         self.send("add a tc filter to", request, NLM_F_CREATE).await
     }
 
     /// Removes a filter, if it is there.
     pub(crate) async fn remove(&self, filter: Filter) -> Result<(), Error> {
-        let request = RouteNetlinkMessage::DelTrafficFilter(self.filter_message(filter));
+        let request = RouteNetlinkMessage::DelFilter(self.filter_message(filter));
         match self.send("remove a tc filter from", request, 0).await {
             // `EINVAL` stands for a missing qdisc or chain, or for a filter of another kind, and
             // `EOPNOTSUPP` for another program's shared block.
@@ -126,10 +125,10 @@ impl Device<'_> {
     /// Returns the indexes of the interfaces to which the `u32` filters of the `ingress` qdisc
     /// redirect; `None` if it has a filter of another kind.
     pub(crate) async fn redirections(&self) -> Result<Option<Vec<u32>>, Error> {
-        let request = RouteNetlinkMessage::GetTrafficFilter(self.message(HANDLE, TcHandle::UNSPEC));
+        let request = RouteNetlinkMessage::GetFilter(self.message(HANDLE, TcHandle::UNSPEC));
         let mut targets = Vec::new();
         for row in dump(self.kernel, "tc filters", &request).await? {
-            let RouteNetlinkMessage::NewTrafficFilter(filter) = row else {
+            let RouteNetlinkMessage::NewFilter(filter) = row else {
                 continue;
             };
             if !filter.attributes.contains(&kind("u32")) {
@@ -154,7 +153,7 @@ impl Device<'_> {
             Hook::Ingress => TcHandle::MIN_INGRESS,
             Hook::Egress => TcHandle::MIN_EGRESS,
         };
-        let mut message = self.message(TcHandle { minor, ..HANDLE }, filter.handle.into());
+        let mut message = self.message(TcHandle::new(HANDLE.major, minor), filter.handle.into());
         message.header.info = u32::from(filter.priority) << 16 | u32::from(ALL_PROTOCOLS.to_be());
         message.attributes.push(kind(TcFilterBpf::KIND));
         message
@@ -205,19 +204,21 @@ fn options(filter: Filter) -> [TcFilterBpfOption; 3] {
 
 /// Encodes `action mirred egress redirect dev <index>`.
 fn redirection(index: u32) -> Vec<u8> {
-    let mut mirror = TcMirror::default();
-    mirror.generic.action = TcActionType::Stolen;
-    mirror.eaction = TcMirrorActionType::EgressRedir;
-    mirror.ifindex = index;
-    let parameters = TcActionOption::Mirror(TcActionMirrorOption::Parms(mirror));
-    let mut action = TcAction::default();
-    action.attributes = vec![
+    let mut generic = TcActionGeneric::default();
+    generic.action = TcActionType::Stolen;
+    let mirror = TcMirror::new(generic, TcMirrorActionType::EgressRedir, index);
+    let parameters = TcActionOption::Mirror(TcActionMirrorOption::Params(mirror));
+    let attributes = [
         TcActionAttribute::Kind(TcActionMirror::KIND.to_owned()),
         TcActionAttribute::Options(vec![parameters]),
     ];
-    let mut bytes = vec![0; action.buffer_len()];
-    action.emit(&mut bytes);
-    bytes
+    let mut action = Vec::new();
+    let mut list = Vec::new();
+    attributes
+        .emit(&mut action)
+        .and_then(|()| [DefaultNla::new(FIRST_ACTION, action)].emit(&mut list))
+        .expect("the action is short");
+    list
 }
 
 /// Returns the interfaces that the `mirred` actions in an attribute of a `u32` filter name.
@@ -235,7 +236,7 @@ fn targets_of(attribute: &TcAttribute) -> Vec<u32> {
         _ => None,
     });
     let targets = options.flatten().filter_map(|option| match option {
-        TcActionOption::Mirror(TcActionMirrorOption::Parms(mirror)) => Some(mirror.ifindex),
+        TcActionOption::Mirror(TcActionMirrorOption::Params(mirror)) => Some(mirror.ifindex),
         _ => None,
     });
     targets.collect()

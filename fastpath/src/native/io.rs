@@ -154,8 +154,8 @@ impl NativePath {
             self.kernel
                 .handle
                 .address()
-                .get()
-                .set_link_index_filter(index)
+                .dump()
+                .match_ifindex(index)
                 .execute()
         };
         let addresses = all("addresses", "list", dump).await?;

@@ -11,7 +11,7 @@ use ipnet::IpNet;
 use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_REPLACE};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::address::{
-    AddressAttribute, AddressFlags, AddressMessage, AddressScope, CacheInfo,
+    AddressAttribute, AddressCacheInfo, AddressFlags, AddressMessage, AddressScope,
 };
 use netlink_packet_route::link::{LinkAttribute, LinkFlags, LinkLayerType};
 
@@ -57,13 +57,13 @@ impl VipKeeper {
     pub async fn nics(&self) -> Result<Nics, Error> {
         let handle = &self.kernel.handle;
         let links = self.kernel.links().await?;
-        let addresses = all("addresses", "list", || handle.address().get().execute()).await?;
+        let addresses = all("addresses", "list", || handle.address().dump().execute()).await?;
 
         let mut nics = BTreeMap::new();
         for link in &links {
             let flags = link.header.flags;
             let is_ethernet = link.header.link_layer_type == LinkLayerType::Ether
-                && !flags.contains(LinkFlags::Noarp);
+                && !flags.contains(LinkFlags::NoArp);
             if is_ethernet
                 && !link.attributes.contains(&LinkAttribute::Group(GROUP))
                 && let Some(name) = name_of(link)
@@ -175,7 +175,7 @@ impl VipKeeper {
     /// 0), so the host does not use it as a source address. Its metric does not affect routing, and
     /// only identifies it as Weft's.
     fn vip_message(&self, address: IpAddr, owned: OwnedVip) -> AddressMessage {
-        let mut life = CacheInfo::default();
+        let mut life = AddressCacheInfo::default();
         life.ifa_valid = if owned.needs_router {
             SHORT_LIFE
         } else {
@@ -184,7 +184,7 @@ impl VipKeeper {
         let mut message = apply::plain_address(owned.nic, IpNet::from(address));
         message.attributes.extend([
             AddressAttribute::CacheInfo(life),
-            AddressAttribute::Flags(AddressFlags::Noprefixroute | AddressFlags::Nodad),
+            AddressAttribute::Flags(AddressFlags::NoPrefixRoute | AddressFlags::NoDad),
             AddressAttribute::RoutePriority(marks_of(&self.bridge)),
         ]);
         message

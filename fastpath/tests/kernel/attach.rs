@@ -307,8 +307,8 @@ fn a_container_link_has_one_queue() {
     host.block_on(|| async {
         let ends = stranger()
             .link()
-            .get()
-            .match_index(made)
+            .dump()
+            .match_ifindex(made)
             .execute()
             .try_next()
             .await

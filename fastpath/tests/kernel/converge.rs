@@ -66,7 +66,7 @@ fn external_changes_are_reverted_with_a_minimal_plan() {
             LinkMessageBuilder::<LinkBridge>::new("weft")
                 .mcast_snooping(true)
                 .no_linklocal_learn(false)
-                .group_fwd_mask(0)
+                .group_fwd_mask(Default::default())
                 .build(),
         ] {
             links.change(message).execute().await.unwrap();
@@ -118,7 +118,7 @@ fn a_deleted_bridge_is_recreated_and_keeps_its_existing_ports() {
     host.block_on(|| async {
         stranger()
             .link()
-            .del(nix::net::if_::if_nametoindex("weft").unwrap())
+            .del_ifindex(nix::net::if_::if_nametoindex("weft").unwrap())
             .execute()
             .await
             .unwrap();
@@ -201,7 +201,7 @@ fn the_hosts_own_addresses_come_and_go_and_others_stay() {
         let theirs = net("10.40.0.9/16");
         stranger()
             .address()
-            .add(index, theirs.addr(), theirs.prefix_len())
+            .add_ip(index, theirs.addr(), theirs.prefix_len())
             .execute()
             .await
             .unwrap();
@@ -232,7 +232,7 @@ fn the_hosts_own_addresses_come_and_go_and_others_stay() {
         fastpath().converge(&desired_state()).await.unwrap();
         let error = stranger()
             .address()
-            .add(index, theirs.addr(), theirs.prefix_len())
+            .add_ip(index, theirs.addr(), theirs.prefix_len())
             .execute()
             .await;
         assert!(error.is_err(), "the foreign address still exists");
@@ -269,8 +269,8 @@ fn an_interface_without_an_alias_is_adopted_after_a_crash() {
         let peer = LinkUnspec::new_with_name("weft-sl")
             .link_group(GROUP)
             .build();
-        let pair =
-            LinkVeth::new("weft-io", "unused").set_info_data(InfoData::Veth(InfoVeth::Peer(peer)));
+        let pair = LinkVeth::new("weft-io", "unused")
+            .set_info_data(InfoData::Veth(vec![InfoVeth::Peer(peer)]));
         stranger()
             .link()
             .add(pair.link_group(GROUP).build())

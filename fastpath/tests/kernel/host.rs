@@ -43,15 +43,15 @@ async fn underlay(handle: &rtnetlink::Handle) {
     let address = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
     handle
         .address()
-        .add(index, address, 24)
+        .add_ip(index, address, 24)
         .execute()
         .await
         .unwrap();
-    let default = RouteMessageBuilder::<Ipv4Addr>::new()
+    let default = RouteMessageBuilder::<Ipv4Addr>::new_static()
         .gateway(Ipv4Addr::new(192, 0, 2, 254))
         .build();
     handle.route().add(default).execute().await.unwrap();
-    let private = RouteMessageBuilder::<Ipv4Addr>::new()
+    let private = RouteMessageBuilder::<Ipv4Addr>::new_static()
         .destination_prefix(Ipv4Addr::new(10, 40, 0, 0), 16)
         .gateway(Ipv4Addr::new(192, 0, 2, 253))
         .build();
@@ -97,7 +97,7 @@ fn a_burst_of_changes_is_reported_once() {
         );
 
         links
-            .del(nix::net::if_::if_nametoindex("weft").unwrap())
+            .del_ifindex(nix::net::if_::if_nametoindex("weft").unwrap())
             .execute()
             .await
             .unwrap();
@@ -281,7 +281,7 @@ fn the_container_mtu_is_the_smallest_path_mtu_minus_the_overhead() {
             "an address of this host"
         );
 
-        let narrow = RouteMessageBuilder::<Ipv4Addr>::new()
+        let narrow = RouteMessageBuilder::<Ipv4Addr>::new_static()
             .destination_prefix(Ipv4Addr::new(192, 0, 2, 7), 32)
             .output_interface(nix::net::if_::if_nametoindex("u0").unwrap());
         let mut narrow = narrow.build();

@@ -112,9 +112,9 @@ pub(crate) fn mesh(count: usize, underlay: Underlay) -> Mesh {
                 .setns_by_fd(host.descriptor().as_raw_fd())
                 .build();
             let port = LinkVeth::new(&format!("p{at}"), "unused")
-                .set_info_data(netlink_packet_route::link::InfoData::Veth(
+                .set_info_data(netlink_packet_route::link::InfoData::Veth(vec![
                     netlink_packet_route::link::InfoVeth::Peer(far),
-                ))
+                ]))
                 .controller(bridge)
                 .mtu(UNDERLAY_MTU)
                 .up();
@@ -133,10 +133,10 @@ pub(crate) fn mesh(count: usize, underlay: Underlay) -> Mesh {
             for (underlay, prefix) in [(Underlay::V4, 24), (Underlay::V6, 64)] {
                 let mut add = stranger()
                     .address()
-                    .add(index, address(underlay, at + 1), prefix);
+                    .add_ip(index, address(underlay, at + 1), prefix);
                 add.message_mut()
                     .attributes
-                    .push(AddressAttribute::Flags(AddressFlags::Nodad));
+                    .push(AddressAttribute::Flags(AddressFlags::NoDad));
                 add.execute().await.unwrap();
             }
             let report = fastpath()

@@ -196,12 +196,12 @@ fn external_changes_to_the_device_and_its_fdb_are_reverted() {
             "a foreign entry stays"
         );
 
-        stranger.link().del(index).execute().await.unwrap();
+        stranger.link().del_ifindex(index).execute().await.unwrap();
         fastpath().converge(&desired).await.unwrap();
         assert_eq!(fastpath().plan(&desired).await.unwrap(), Plan::default());
         stranger
             .link()
-            .del(nix::net::if_::if_nametoindex("weft").unwrap())
+            .del_ifindex(nix::net::if_::if_nametoindex("weft").unwrap())
             .execute()
             .await
             .unwrap();
@@ -335,7 +335,7 @@ fn a_foreign_device_with_the_name_or_the_network_leaves_vxlan_out_and_is_not_tou
             assert!(actual.fdb.hosts.is_empty());
             stranger()
                 .link()
-                .del(nix::net::if_::if_nametoindex(theirs).unwrap())
+                .del_ifindex(nix::net::if_::if_nametoindex(theirs).unwrap())
                 .execute()
                 .await
                 .unwrap();

@@ -562,7 +562,7 @@ impl Host {
     }
 }
 
-/// The `weft` binary: `WEFT_BIN`, or the one in this test's target directory.
+/// The `weft` binary: `WEFT_BIN`, or the one in `WEFT_BIN_DIR`, which Cargo's runner sets.
 ///
 /// # Errors
 /// When there is none.
@@ -581,13 +581,11 @@ fn find_binary() -> Result<PathBuf> {
         return std::fs::canonicalize(&named)
             .with_context(|| format!("WEFT_BIN: {}", named.display()));
     }
-    // target/<profile>/deps/<test>, or target/<profile>/<program>.
-    let here = std::env::current_exe()?;
-    let beside = here
-        .ancestors()
-        .skip(1)
-        .take(2)
-        .map(|dir| dir.join("weft"))
-        .find(|path| path.is_file());
+    let directory = match std::env::var_os("WEFT_BIN_DIR") {
+        Some(directory) => PathBuf::from(directory),
+        // A demo or the benchmark, which Cargo puts beside `weft`.
+        None => std::env::current_exe()?.with_file_name(""),
+    };
+    let beside = Some(directory.join("weft")).filter(|path| path.is_file());
     beside.context("no weft binary: set WEFT_BIN, or run `cargo build -p weft-cli`")
 }

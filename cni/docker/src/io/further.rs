@@ -31,7 +31,7 @@ use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags};
 use rtnetlink::packet_route::route::{RouteHeader, RouteScope};
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
-use rtnetlink::{Handle, IpVersion, LinkUnspec, RouteMessageBuilder};
+use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder, RuleMessageBuilder};
 
 use super::interface::netlink;
 use crate::driver::ON_LINK_ROUTES;
@@ -57,7 +57,7 @@ pub(super) fn move_in(link: &Link, netns: &File) -> Result<()> {
         return Ok(());
     };
     // The kernel replaces `%d` with the lowest free number.
-    let change = LinkUnspec::new_with_index(index)
+    let change = LinkUnspec::new_with_ifindex(index)
         .name(format!("{PREFIX}%d"))
         .setns_by_fd(netns.as_raw_fd());
     netlink(async |handle| Ok(handle.link().set(change.build()).execute().await?))
@@ -93,7 +93,7 @@ pub(super) fn configure(link: &Link) -> Result<()> {
     }
     let index = if_nametoindex(name.as_str())?;
     netlink(async |handle| {
-        let up = LinkUnspec::new_with_index(index).up().build();
+        let up = LinkUnspec::new_with_ifindex(index).up().build();
         handle.link().set(up).execute().await?;
         for &address in &link.addresses {
             add_routes(&handle, index, address, table).await?;
@@ -109,8 +109,8 @@ pub(super) fn configure(link: &Link) -> Result<()> {
 async fn add_address(handle: &Handle, index: u32, address: IpNet) -> Result<()> {
     let mut request = handle
         .address()
-        .add(index, address.addr(), address.prefix_len());
-    let flags = AddressAttribute::Flags(AddressFlags::Noprefixroute | AddressFlags::Nodad);
+        .add_ip(index, address.addr(), address.prefix_len());
+    let flags = AddressAttribute::Flags(AddressFlags::NoPrefixRoute | AddressFlags::NoDad);
     request.message_mut().attributes.push(flags);
     unless_present(request.execute().await)
 }
@@ -119,8 +119,8 @@ async fn add_routes(handle: &Handle, index: u32, address: IpNet, table: u32) -> 
     let others = ON_LINK_ROUTES.map(IpNet::V4).into_iter();
     let others = others.filter(|_| address.addr().is_ipv4());
     for destination in others.chain([address.trunc()]) {
-        let route = RouteMessageBuilder::<IpAddr>::new()
-            .destination_prefix(destination.addr(), destination.prefix_len())?
+        let route = RouteMessageBuilder::<IpAddr>::new_static()
+            .destination_prefix(destination.addr(), destination.prefix_len())
             .output_interface(index)
             .scope(RouteScope::Link)
             .table_id(table);
@@ -137,13 +137,11 @@ async fn add_rules(handle: &Handle, address: IpAddr, table: u32) -> Result<()> {
         (MAIN_WITHOUT_DEFAULT, main, Some(without_default)),
         (FALLBACK, table, None),
     ] {
-        let mut request = handle
-            .rule()
-            .add()
+        let mut rule = RuleMessageBuilder::<IpAddr>::new()
             .action(RuleAction::ToTable)
             .priority(priority)
-            .table_id(table);
-        let rule = request.message_mut();
+            .table_id(table)
+            .build();
         rule.header.family = match address {
             IpAddr::V4(_) => AddressFamily::Inet,
             IpAddr::V6(_) => AddressFamily::Inet6,
@@ -152,7 +150,7 @@ async fn add_rules(handle: &Handle, address: IpAddr, table: u32) -> Result<()> {
             rule.header.src_len = IpNet::from(address).prefix_len();
         }
         rule.attributes.extend(attribute);
-        unless_present(request.execute().await)?;
+        unless_present(handle.rule().add(rule).execute().await)?;
     }
     Ok(())
 }
@@ -163,9 +161,9 @@ async fn remove_stale_rules(
     address: IpAddr,
     tables: &BTreeSet<u32>,
 ) -> Result<()> {
-    let version = match address {
-        IpAddr::V4(_) => IpVersion::V4,
-        IpAddr::V6(_) => IpVersion::V6,
+    let family = match address {
+        IpAddr::V4(_) => AddressFamily::Inet,
+        IpAddr::V6(_) => AddressFamily::Inet6,
     };
     // The container's own rules have tables with small numbers.
     let lowest = Ipv4Addr::new(1, 0, 0, 0).to_bits();
@@ -174,7 +172,8 @@ async fn remove_stale_rules(
     let has_our_priority = |attribute: &RuleAttribute| {
         matches!(attribute, RuleAttribute::Priority(FROM_ADDRESS | FALLBACK))
     };
-    let rules: Vec<RuleMessage> = handle.rule().get(version).execute().try_collect().await?;
+    let dump = handle.rule().dump().match_family(family);
+    let rules: Vec<RuleMessage> = dump.execute().try_collect().await?;
     for rule in rules {
         if rule.attributes.iter().any(is_stale) && rule.attributes.iter().any(has_our_priority) {
             handle.rule().del(rule).execute().await?;

@@ -71,7 +71,7 @@ fn failed(error: impl Display) -> ApiError {
 
 /// Moves an interface from the namespace of this thread into the host's, and renames it.
 fn move_out(host: &File, from: &str, to: &str) -> anyhow::Result<()> {
-    let link = LinkUnspec::new_with_index(if_nametoindex(from)?)
+    let link = LinkUnspec::new_with_ifindex(if_nametoindex(from)?)
         .name(to)
         .setns_by_fd(host.as_raw_fd());
     netlink(async |handle| Ok(handle.link().set(link.build()).execute().await?))

@@ -319,7 +319,7 @@ impl Filters {
         let links = self.kernel.handle.link();
         let message = LinkMessageBuilder::<LinkUnspec>::new_with_info_kind(InfoKind::Ifb)
             .name(name.clone())
-            .append_extra_attribute(LinkAttribute::TxQueueLen(QUEUE_LENGTH))
+            .append_attribute(LinkAttribute::TxQueueLen(QUEUE_LENGTH))
             .up()
             .build();
         let request = match self.index(&name) {

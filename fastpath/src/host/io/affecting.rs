@@ -33,7 +33,7 @@ pub(super) async fn affecting(kernel: &Kernel, needs: &Needs) -> Result<Vec<Host
         }
     }
     let addresses = all("addresses", "list", || {
-        kernel.handle.address().get().execute()
+        kernel.handle.address().dump().execute()
     })
     .await?;
     let route = |message: &RouteMessage| {

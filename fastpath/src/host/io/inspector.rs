@@ -85,9 +85,9 @@ impl Inspector<'_> {
             return Ok(None);
         };
         let request = || {
-            let mut request = self.kernel.handle.link().get().match_index(index);
+            let mut request = self.kernel.handle.link().dump().match_ifindex(index);
             let attributes = &mut request.message_mut().attributes;
-            attributes.push(LinkAttribute::IfNetnsId(namespace));
+            attributes.push(LinkAttribute::IfNetNsId(namespace));
             request.execute()
         };
         let object = format!("container link {port}");
@@ -105,7 +105,7 @@ impl Inspector<'_> {
             LinkMessageBuilder::<LinkUnspec>::new_with_info_kind(kind.clone()).name(INVALID_NAME);
         if kind == InfoKind::Veth {
             let peer = LinkUnspec::new_with_name(INVALID_NAME).build();
-            request = request.set_info_data(InfoData::Veth(InfoVeth::Peer(peer)));
+            request = request.set_info_data(InfoData::Veth(vec![InfoVeth::Peer(peer)]));
         }
         let request = self.kernel.handle.link().add(request.build()).execute();
         match ask(&name, "test kernel support for", request).await {

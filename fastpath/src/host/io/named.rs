@@ -75,7 +75,7 @@ impl Inspector<'_> {
 
     async fn nics(&self) -> Result<Vec<Nic>, Error> {
         let mut by_link: BTreeMap<u32, Vec<IpAddr>> = BTreeMap::new();
-        let request = || self.kernel.handle.address().get().execute();
+        let request = || self.kernel.handle.address().dump().execute();
         for message in all("addresses", "list", request).await? {
             if message.header.scope == AddressScope::Universe {
                 let addresses = by_link.entry(message.header.index).or_default();

@@ -1,12 +1,13 @@
 //! Reads how full the kernel's neighbour tables are.
 
-use netlink_packet_core::{NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
+use libc::NETLINK_ROUTE;
+use netlink_packet_core::{NLM_F_DUMP, NetlinkPayload};
 use netlink_packet_route::neighbour_table::{NeighbourTableAttribute, NeighbourTableMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use netlink_sys::Socket;
-use netlink_sys::protocols::NETLINK_ROUTE;
 
 use crate::host::capacity::Reading;
+use crate::io::batch;
 
 /// Reads the size limit and the overflow counter of a neighbour table. Only the first message of
 /// the netlink dump is read, because the rest holds per-interface parameters. Any failure yields
@@ -14,18 +15,14 @@ use crate::host::capacity::Reading;
 pub(super) fn read_table(family: AddressFamily) -> Option<Reading> {
     let mut query = NeighbourTableMessage::default();
     query.header.family = family;
-    let mut request = NetlinkMessage::from(RouteNetlinkMessage::GetNeighbourTable(query));
-    request.header.flags = NLM_F_REQUEST | NLM_F_DUMP;
-    request.finalize();
-    let mut bytes = vec![0; request.buffer_len()];
-    request.serialize(&mut bytes);
+    let request = RouteNetlinkMessage::GetNeighbourTable(query);
 
     let socket = Socket::new(NETLINK_ROUTE).ok()?;
-    socket.send(&bytes, 0).ok()?;
-    let mut reply = Vec::with_capacity(4096);
+    batch::send(&socket, (request, NLM_F_DUMP), 1).ok()?;
+    let mut reply = [0; 4096];
     // The kernel queues the first part of a dump during `send`, so there is nothing to wait for.
-    socket.recv(&mut reply, libc::MSG_DONTWAIT).ok()?;
-    let reply = NetlinkMessage::deserialize(&reply).ok()?;
+    let length = socket.recv(&mut reply, libc::MSG_DONTWAIT).ok()?;
+    let reply = batch::read(&reply[..length]).ok()?;
     let NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewNeighbourTable(table)) = reply.payload
     else {
         return None;

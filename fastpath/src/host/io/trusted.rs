@@ -37,7 +37,7 @@ impl Prerequisites {
         }
         // One link may have thousands of addresses, as `kube-ipvs0` does.
         let mut by_link = BTreeMap::<u32, Vec<(IpNet, AddressScope)>>::new();
-        let request = || self.kernel.handle.address().get().execute();
+        let request = || self.kernel.handle.address().dump().execute();
         for message in all("addresses", "list", request).await? {
             let is_trusted = |net: &IpNet| subnets.iter().any(|one| one.contains(&net.addr()));
             if let Some(net) = address_of(&message).filter(is_trusted) {

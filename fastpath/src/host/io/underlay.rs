@@ -65,7 +65,7 @@ impl Prerequisites {
     /// Fails if a netlink request fails or times out.
     pub async fn underlay(&mut self) -> Result<Vec<UnderlayAddress>, Error> {
         let mut by_link: BTreeMap<u32, Vec<IpNet>> = BTreeMap::new();
-        let request = || self.kernel.handle.address().get().execute();
+        let request = || self.kernel.handle.address().dump().execute();
         for message in all("addresses", "list", request).await? {
             if message.header.scope == AddressScope::Universe && vip_mark(&message).is_none() {
                 by_link

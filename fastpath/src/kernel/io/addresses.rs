@@ -14,11 +14,11 @@ use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io;
 
-use netlink_packet_core::{NetlinkBuffer, NetlinkMessage, NetlinkPayload, Parseable};
+use libc::{NETLINK_ROUTE, RTMGRP_NEIGH};
+use netlink_packet_core::{NetlinkBuffer, NetlinkMessage, NetlinkPayload};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::neighbour::{NeighbourAttribute, NeighbourMessage};
-use netlink_sys::{AsyncSocket, SocketAddr, TokioSocket, protocols::NETLINK_ROUTE};
-use rtnetlink::constants::RTMGRP_NEIGH;
+use netlink_sys::{AsyncSocket, SocketAddr, TokioSocket};
 
 use super::Fastpath;
 use super::monitor::was_lost;
@@ -67,20 +67,20 @@ impl AddressMonitor {
     /// Fails if a netlink socket cannot be opened.
     pub fn open(fastpath: &Fastpath) -> Result<Self, Error> {
         let opening = |error: io::Error| Error::kernel("FDB monitor", "open", &error);
-        let mut socket = TokioSocket::new(NETLINK_ROUTE).map_err(opening)?;
+        let socket = TokioSocket::new(NETLINK_ROUTE).map_err(opening)?;
         let kernel = fastpath.kernel.clone();
         let bridge = fastpath.bridge.clone();
         // Filter before subscribing, so that no unfiltered notification is queued.
         filter(&socket, &kernel, &bridge)?;
         socket
-            .socket_mut()
-            .bind(&SocketAddr::new(0, RTMGRP_NEIGH))
+            .socket_ref()
+            .bind(&SocketAddr::new(0, RTMGRP_NEIGH.cast_unsigned()))
             .map_err(opening)?;
         Ok(Self {
             socket,
             kernel,
             bridge,
-            buffer: Vec::with_capacity(8192),
+            buffer: vec![0; 8192],
             changes: VecDeque::new(),
         })
     }
@@ -94,9 +94,8 @@ impl AddressMonitor {
             if let Some(change) = self.changes.pop_front() {
                 return Ok(change);
             }
-            self.buffer.clear();
             match poll_fn(|context| self.socket.poll_recv(context, &mut self.buffer)).await {
-                Ok(()) => self.read()?,
+                Ok(length) => self.read(length)?,
                 Err(error) if was_lost(&error) => return Ok(AddressChange::Lost),
                 Err(error) => return Err(Error::kernel("FDB monitor", "read", &error)),
             }
@@ -104,21 +103,20 @@ impl AddressMonitor {
     }
 
     /// Reads one datagram, which may hold several messages.
-    fn read(&mut self) -> Result<(), Error> {
-        let datagram = std::mem::take(&mut self.buffer);
+    fn read(&mut self, length: usize) -> Result<(), Error> {
+        let datagram = self.buffer[..length].to_vec();
         let mut rest = datagram.as_slice();
-        while let Ok(buffer) = NetlinkBuffer::new_checked(&rest) {
+        while let Ok(buffer) = NetlinkBuffer::new(&rest) {
             let length = usize::try_from(buffer.length())
                 .unwrap_or(rest.len())
                 .next_multiple_of(4);
-            if let Ok(parsed) = NetlinkMessage::<RouteNetlinkMessage>::parse(&buffer)
+            if let Ok(parsed) = NetlinkMessage::<RouteNetlinkMessage>::parse_buffer(&buffer)
                 && let NetlinkPayload::InnerMessage(message) = parsed.payload
             {
                 self.handle_message(&message)?;
             }
             rest = rest.get(length..).unwrap_or_default();
         }
-        self.buffer = datagram;
         Ok(())
     }
 

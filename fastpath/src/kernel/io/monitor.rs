@@ -11,13 +11,11 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use netlink_packet_core::{
-    NLA_HEADER_SIZE, NetlinkBuffer, NetlinkMessage, NetlinkPayload, NlasIterator,
-};
+use libc::{NETLINK_NETFILTER, NETLINK_ROUTE};
+use netlink_packet_core::{NetlinkBuffer, NetlinkMessage, NetlinkPayload, NlasIterator};
 use netlink_packet_route::neighbour::{NeighbourAttribute, NeighbourMessage};
 use netlink_packet_route::route::{RouteAttribute, RouteMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
-use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use netlink_sys::{AsyncSocket, SocketAddr, TokioSocket};
 use nix::sys::socket::{setsockopt, sockopt};
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -90,6 +88,8 @@ pub enum KernelNotification {
 pub struct Monitor {
     socket: TokioSocket,
     buffer: Vec<u8>,
+    /// The length of the last datagram in the buffer.
+    length: usize,
     /// When to report the pending notifications. The deadline is stored here so that it survives
     /// cancellation of [`Self::changed`].
     due: Option<Instant>,
@@ -132,14 +132,14 @@ impl Monitor {
     }
 
     fn listen(
-        protocol: isize,
+        protocol: i32,
         groups: u32,
         read: fn(&[u8]) -> Option<KernelNotification>,
     ) -> Result<Self, Error> {
         let opening = |error: io::Error| Error::kernel("netlink monitor", "open", &error);
-        let mut socket = TokioSocket::new(protocol).map_err(opening)?;
+        let socket = TokioSocket::new(protocol).map_err(opening)?;
         socket
-            .socket_mut()
+            .socket_ref()
             .bind(&SocketAddr::new(0, groups))
             .map_err(opening)?;
         // This fails in a user namespace. The default buffer only overflows sooner, which is
@@ -147,7 +147,8 @@ impl Monitor {
         let _ = setsockopt(socket.socket_ref(), sockopt::RcvBufForce, &RECEIVE_BUFFER);
         Ok(Self {
             socket,
-            buffer: Vec::with_capacity(8192),
+            buffer: vec![0; 8192],
+            length: 0,
             due: None,
             notifications: BTreeSet::new(),
             read,
@@ -170,7 +171,7 @@ impl Monitor {
         };
         if self.watches_tables {
             // If notifications were lost, a deletion may be among them.
-            while !deletes_table(&self.buffer)
+            while !deletes_table(&self.buffer[..self.length])
                 && !self.notifications.contains(&KernelNotification::Lost)
             {
                 let Ok(received) = timeout_at(due, self.receive()).await else {
@@ -190,13 +191,13 @@ impl Monitor {
     /// As [`Self::changed`].
     pub fn pending(&mut self) -> Result<BTreeSet<KernelNotification>, Error> {
         for _ in 0..BATCH {
-            self.buffer.clear();
+            self.length = 0;
             // Read the socket directly. Through tokio, the cooperative budget would run out after a
             // few dozen reads, and the socket would appear to be empty.
             let socket = self.socket.socket_ref();
             match socket.recv(&mut self.buffer, libc::MSG_DONTWAIT) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
-                received => self.note(received.map(drop))?,
+                received => self.note(received)?,
             }
         }
         self.due = None;
@@ -204,16 +205,20 @@ impl Monitor {
     }
 
     async fn receive(&mut self) -> Result<(), Error> {
-        self.buffer.clear();
+        self.length = 0;
         let received = poll_fn(|context| self.socket.poll_recv(context, &mut self.buffer)).await;
         self.note(received)
     }
 
     /// Handles the result of one socket read. Records the received notification, or `Lost` if the
     /// kernel has dropped notifications.
-    fn note(&mut self, received: io::Result<()>) -> Result<(), Error> {
+    fn note(&mut self, received: io::Result<usize>) -> Result<(), Error> {
         match received {
-            Ok(()) => self.notifications.extend((self.read)(&self.buffer)),
+            Ok(length) => {
+                self.length = length;
+                self.notifications
+                    .extend((self.read)(&self.buffer[..length]));
+            }
             Err(error) if was_lost(&error) => self.notifications.extend([KernelNotification::Lost]),
             Err(error) => return Err(failed(&error)),
         }
@@ -223,7 +228,7 @@ impl Monitor {
 
 /// Whether one of the netlink messages in a datagram reports that an nftables table was deleted.
 fn deletes_table(mut datagram: &[u8]) -> bool {
-    while let Ok(message) = NetlinkBuffer::new_checked(datagram) {
+    while let Ok(message) = NetlinkBuffer::new(datagram) {
         if message.message_type() == TABLE_DELETED {
             return true;
         }
@@ -235,7 +240,7 @@ fn deletes_table(mut datagram: &[u8]) -> bool {
 
 /// Classifies an rtnetlink notification. It is parsed only if its type alone does not decide.
 fn read_route_message(bytes: &[u8]) -> Option<KernelNotification> {
-    let Ok(raw) = NetlinkBuffer::new_checked(bytes) else {
+    let Ok(raw) = NetlinkBuffer::new(bytes) else {
         return Some(KernelNotification::Links);
     };
     match raw.message_type() {
@@ -279,10 +284,8 @@ fn is_feature_change_of_bridge(payload: &[u8]) -> bool {
 
 /// Returns the value of a netlink attribute.
 fn attribute(attributes: &[u8], kind: u16) -> Option<&[u8]> {
-    let mut all = NlasIterator::new(attributes).map_while(Result::ok);
-    let found = all.find(|one| one.kind() == kind)?;
-    let length = found.length().into();
-    found.into_inner().get(NLA_HEADER_SIZE..length)
+    let mut all = NlasIterator::new(attributes).ok()?;
+    Some(all.find(|one| one.kind_bare() == kind)?.value())
 }
 
 /// Returns the index of the one interface that a link or netconf message is about.

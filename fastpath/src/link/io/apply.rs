@@ -5,11 +5,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
 use netlink_packet_route::address::{
-    AddressAttribute, AddressFlags, AddressMessage, AddressScope, CacheInfo,
+    AddressAttribute, AddressCacheInfo, AddressFlags, AddressMessage, AddressScope,
 };
 use netlink_packet_route::link::{
-    AfSpecInet6, AfSpecUnspec, BridgeStpState, In6AddrGenMode, InfoData, InfoPortKind, InfoVeth,
-    LinkAttribute, LinkMessage,
+    AfSpecInet6, AfSpecUnspec, BridgeGroupFwdMask, BridgeStpState, In6AddrGenMode, InfoData,
+    InfoPortKind, InfoVeth, LinkAttribute, LinkMessage,
 };
 use rtnetlink::{AddressMessageBuilder, LinkBridge, LinkBridgePort, LinkMessageBuilder, LinkVeth};
 
@@ -163,21 +163,23 @@ fn flag_message(name: &str, flag: Flag, on: bool) -> LinkMessage {
         Flag::MulticastSnooping => bridge().mcast_snooping(on).build(),
         Flag::LinkLocalLearning => bridge().no_linklocal_learn(!on).build(),
         Flag::LldpToPort => bridge()
-            .group_fwd_mask(if on { 0 } else { LLDP_GROUP })
+            .group_fwd_mask(if on {
+                BridgeGroupFwdMask::empty()
+            } else {
+                LLDP_GROUP
+            })
             .build(),
         Flag::Netfilter => bridge().nf_call_iptables(on).nf_call_ip6tables(on).build(),
-        Flag::AddressGeneration => named(name)
-            .append_extra_attribute(address_generation(on))
-            .build(),
+        Flag::AddressGeneration => named(name).append_attribute(address_generation(on)).build(),
         Flag::IgnoreIpv4 => {
             let filter = devconf(RP_FILTER, u32::from(on));
-            named(name).arp(!on).append_extra_attribute(filter).build()
+            named(name).arp(!on).append_attribute(filter).build()
         }
         Flag::StrictSources => named(name)
-            .append_extra_attribute(devconf(RP_FILTER, u32::from(on)))
+            .append_attribute(devconf(RP_FILTER, u32::from(on)))
             .build(),
         Flag::RoutesLoopback => named(name)
-            .append_extra_attribute(devconf(ROUTE_LOCALNET, u32::from(on)))
+            .append_attribute(devconf(ROUTE_LOCALNET, u32::from(on)))
             .build(),
         Flag::Learning => bridge_port(name).learning(on).build(),
         Flag::Flood => bridge_port(name)
@@ -220,7 +222,7 @@ pub(super) fn pair(name: &str, peer: LinkMessage) -> LinkMessage {
     LinkMessageBuilder::<LinkVeth>::new_with_info_kind(netlink_packet_route::link::InfoKind::Veth)
         .name(name)
         .link_group(GROUP)
-        .set_info_data(InfoData::Veth(InfoVeth::Peer(peer)))
+        .set_info_data(InfoData::Veth(vec![InfoVeth::Peer(peer)]))
         .build()
 }
 
@@ -251,7 +253,7 @@ pub(super) fn marked_address(index: u32, address: IpNet) -> AddressMessage {
         // IPAM guarantees that our addresses are unique, so skip duplicate address detection.
         message
             .attributes
-            .push(AddressAttribute::Flags(AddressFlags::Nodad));
+            .push(AddressAttribute::Flags(AddressFlags::NoDad));
     }
     message
 }
@@ -266,7 +268,7 @@ fn host_address(index: u32, address: IpNet) -> AddressMessage {
     }
     if address.prefix_len() == 128 {
         // IPv6 has no host scope, but avoids a deprecated address as a source (RFC 6724).
-        let mut lifetimes = CacheInfo::default();
+        let mut lifetimes = AddressCacheInfo::default();
         lifetimes.ifa_valid = u32::MAX;
         message
             .attributes
@@ -279,11 +281,11 @@ fn host_address(index: u32, address: IpNet) -> AddressMessage {
 pub(crate) fn plain_address(index: u32, address: IpNet) -> AddressMessage {
     match address.addr() {
         IpAddr::V4(v4) => AddressMessageBuilder::<Ipv4Addr>::new()
-            .index(index)
+            .ifindex(index)
             .address(v4, address.prefix_len())
             .build(),
         IpAddr::V6(v6) => AddressMessageBuilder::<Ipv6Addr>::new()
-            .index(index)
+            .ifindex(index)
             .address(v6, address.prefix_len())
             .build(),
     }
@@ -300,12 +302,10 @@ pub(super) fn explain_address(error: Error) -> Error {
 }
 
 async fn add_address(kernel: &Kernel, link: &str, index: u32, address: IpNet) -> Result<(), Error> {
-    let mut request = kernel
+    let request = kernel
         .handle
         .address()
-        .add(index, address.addr(), address.prefix_len())
-        .replace();
-    *request.message_mut() = host_address(index, address);
+        .replace(host_address(index, address));
     let object = format!("address {address} on {link}");
     let result = ask(&object, "add", request.execute()).await;
     result.map_err(explain_address)

@@ -44,6 +44,7 @@ use netlink_packet_route::neighbour::{NeighbourFlags, NeighbourState};
 use netlink_packet_route::route::{RouteMessage, RouteScope};
 use nix::sched::{CloneFlags, setns};
 use nix::sys::stat::fstat;
+use rtnetlink::NeighbourMessageBuilder;
 use rtnetlink::RouteMessageBuilder;
 use tokio::sync::oneshot;
 
@@ -228,7 +229,7 @@ impl Pair<'_> {
             role: Role::Container(self.port.clone()),
         };
         let no_addresses = named(host_veth)
-            .append_extra_attribute(apply::address_generation(false))
+            .append_attribute(apply::address_generation(false))
             .build();
         let port = apply::bridge_port(host_veth)
             .alias(mark.dated(link.leased_at))
@@ -335,7 +336,7 @@ impl Pair<'_> {
         steps.extend(address_steps(link, index, &found));
         steps.extend([set_up(name), set_up("lo")]);
         // Before `up`, this would cost one more broadcast than `announce` needs.
-        let notify = named(name).append_extra_attribute(devconf(ARP_NOTIFY, 1));
+        let notify = named(name).append_attribute(devconf(ARP_NOTIFY, 1));
         let notify = (NewLink(notify.build()), 0);
         steps.push(Step::new(inner(name), "set arp_notify on", notify));
         // The kernel accepts routes only on an interface that is up.
@@ -520,7 +521,7 @@ fn add_route(what: &str, index: u32, (net, via): ContainerRoute, flags: u16) -> 
 fn route_to(index: u32, net: IpNet, via: Option<IpAddr>) -> RouteMessage {
     match net {
         IpNet::V4(net) => {
-            let route = RouteMessageBuilder::<Ipv4Addr>::new().output_interface(index);
+            let route = RouteMessageBuilder::<Ipv4Addr>::new_static().output_interface(index);
             let route = route.destination_prefix(net.network(), net.prefix_len());
             match via {
                 Some(IpAddr::V4(via)) => route.gateway(via).build(),
@@ -528,7 +529,7 @@ fn route_to(index: u32, net: IpNet, via: Option<IpAddr>) -> RouteMessage {
             }
         }
         IpNet::V6(net) => {
-            let route = RouteMessageBuilder::<Ipv6Addr>::new().output_interface(index);
+            let route = RouteMessageBuilder::<Ipv6Addr>::new_static().output_interface(index);
             let route = route.destination_prefix(net.network(), net.prefix_len());
             match via {
                 Some(IpAddr::V6(via)) => route.gateway(via).build(),
@@ -543,7 +544,7 @@ fn route_to(index: u32, net: IpNet, via: Option<IpAddr>) -> RouteMessage {
 /// container.
 async fn announce(inside: &Kernel, link: &ContainerLink) -> Result<(), Error> {
     let same = named(&link.ifname)
-        .append_extra_attribute(LinkAttribute::Broadcast(vec![0xff; 6]))
+        .append_attribute(LinkAttribute::Broadcast(vec![0xff; 6]))
         .build();
     let request = inside
         .handle
@@ -587,14 +588,12 @@ async fn add_next_hops(inside: &Kernel, link: &ContainerLink) -> Result<(), Erro
         .filter_map(next_hop)
         .collect();
     for hop in hops {
-        let entry = inside
-            .handle
-            .neighbours()
-            .add(interface.header.index, hop)
-            .replace();
-        let entry = entry
+        let entry = NeighbourMessageBuilder::new()
+            .ifindex(interface.header.index)
+            .destination(hop)
             .state(NeighbourState::None)
             .flags(NeighbourFlags::ExtLearned);
+        let entry = inside.handle.neighbour().replace(entry.build());
         ask(&inner(&format!("neighbour {hop}")), "add", entry.execute()).await?;
     }
     Ok(())
@@ -608,7 +607,7 @@ async fn wait_for_resolution(inside: &Kernel) -> bool {
     for _ in 0..ATTEMPTS {
         tokio::time::sleep(REPEAT_AFTER).await;
         let entries = all(&inner("neighbours"), "list", || {
-            inside.handle.neighbours().get().execute()
+            inside.handle.neighbour().dump().execute()
         })
         .await;
         if entries

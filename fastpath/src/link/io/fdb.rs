@@ -227,10 +227,7 @@ impl KernelEntries {
             return Ok(());
         };
         let is_dynamic = |entry: &NeighbourMessage| {
-            !matches!(
-                entry.header.state,
-                NeighbourState::Permanent | NeighbourState::Noarp
-            )
+            !(NeighbourState::Permanent | NeighbourState::NoArp).intersects(entry.header.state)
         };
         let mut resolved = neighbours(&self.bridge, bridge, is_dynamic)?;
         resolved.retain(|address, mac| address.is_ipv4() && macs.contains(mac));
@@ -302,7 +299,7 @@ fn write_request(
     message.header.state = match entry {
         // In a bridge FDB, "permanent" means a local address of the host, and `NUD_NOARP` means
         // static.
-        Entry::Port { .. } if !entry.ages() => NeighbourState::Noarp,
+        Entry::Port { .. } if !entry.ages() => NeighbourState::NoArp,
         _ if entry.ages() => NeighbourState::Reachable,
         _ => NeighbourState::Permanent,
     };
@@ -501,8 +498,7 @@ fn row(message: &NeighbourMessage, vxlan_port: u16) -> Option<Row> {
     }
 
     let of_device = message.header.flags.contains(NeighbourFlags::Own);
-    let state = u16::from(message.header.state);
-    let is = |other: NeighbourState| state & u16::from(other) != 0;
+    let is = |state| message.header.state.contains(state);
     // "Permanent" means a local address in the bridge FDB, but a static entry in the VXLAN FDB.
     if !of_device && is(NeighbourState::Permanent) {
         return None;
@@ -515,7 +511,7 @@ fn row(message: &NeighbourMessage, vxlan_port: u16) -> Option<Row> {
     Some(Row {
         mac: mac?,
         host,
-        dynamic: !is(NeighbourState::Permanent) && !is(NeighbourState::Noarp),
+        dynamic: !is(NeighbourState::Permanent) && !is(NeighbourState::NoArp),
     })
 }
 

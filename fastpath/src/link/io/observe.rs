@@ -8,9 +8,9 @@ use netlink_packet_route::address::{
     AddressAttribute, AddressFlags, AddressMessage, AddressProtocol,
 };
 use netlink_packet_route::link::{
-    AfSpecInet, AfSpecInet6, AfSpecUnspec, BridgeBooleanOptionFlags, BridgePortState,
-    BridgeStpState, In6AddrGenMode, InfoBridge, InfoBridgePort, InfoData, InfoKind, InfoPortData,
-    InfoPortKind, InfoVrf, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
+    AfSpecInet, AfSpecInet6, AfSpecUnspec, BridgeBooleanOptionFlags, BridgeGroupFwdMask,
+    BridgePortState, BridgeStpState, In6AddrGenMode, InfoBridge, InfoBridgePort, InfoData,
+    InfoKind, InfoPortData, InfoPortKind, InfoVrf, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
 };
 
 use super::{fdb, offload};
@@ -29,7 +29,7 @@ use crate::vxlan::io::device;
 /// to 3) and of routing daemons.
 pub(super) const ADDRESS_MARK: AddressProtocol = AddressProtocol::Other(b'w');
 /// The bit of 01:80:c2:00:00:0e in a bridge's `group_fwd_mask`.
-pub(super) const LLDP_GROUP: u16 = 1 << 0x0e;
+pub(super) const LLDP_GROUP: BridgeGroupFwdMask = BridgeGroupFwdMask::from_bits_retain(1 << 0x0e);
 
 /// The result of observing a namespace.
 pub(crate) struct Observed {
@@ -150,8 +150,8 @@ pub(super) async fn marked(kernel: &Kernel, index: u32) -> Result<BTreeSet<IpNet
         kernel
             .handle
             .address()
-            .get()
-            .set_link_index_filter(index)
+            .dump()
+            .match_ifindex(index)
             .execute()
     };
     let messages = all("addresses", "list", dump).await?;
@@ -184,7 +184,7 @@ fn is_marked(message: &AddressMessage) -> bool {
 /// Whether duplicate address detection is disabled for an address.
 fn skips_dad(message: &AddressMessage) -> bool {
     let unchecked = |attribute: &AddressAttribute| match attribute {
-        AddressAttribute::Flags(flags) => flags.contains(AddressFlags::Nodad),
+        AddressAttribute::Flags(flags) => flags.contains(AddressFlags::NoDad),
         _ => false,
     };
     message.attributes.iter().any(unchecked)
@@ -396,7 +396,7 @@ fn read_ipv4(link: &mut Link, message: &LinkMessage, options: &[AfSpecInet]) {
             routes_loopback |= conf.route_localnet != 0;
         }
     }
-    let has_no_arp = message.header.flags.contains(LinkFlags::Noarp);
+    let has_no_arp = message.header.flags.contains(LinkFlags::NoArp);
     link.flags.extend([
         (Flag::RoutesLoopback, routes_loopback),
         (Flag::IgnoreIpv4, is_strict && has_no_arp),
@@ -439,7 +439,8 @@ fn read_bridge(link: &mut Link, options: &[InfoBridge]) {
                 link.flags.insert(Flag::MulticastSnooping, *on);
             }
             InfoBridge::GroupFwdMask(mask) => {
-                link.flags.insert(Flag::LldpToPort, mask & LLDP_GROUP == 0);
+                link.flags
+                    .insert(Flag::LldpToPort, !mask.contains(LLDP_GROUP));
             }
             InfoBridge::MultiBoolOpt(options) => {
                 let refused = options
@@ -465,7 +466,7 @@ fn read_port(link: &mut Link, options: &[InfoBridgePort]) {
             InfoBridgePort::Learning(on) => {
                 link.flags.insert(Flag::Learning, *on);
             }
-            InfoBridgePort::ProxyARPWifi(on) => {
+            InfoBridgePort::ProxyArpWifi(on) => {
                 link.flags.insert(Flag::ArpProxy, *on);
             }
             InfoBridgePort::UnicastFlood(on)

@@ -122,11 +122,11 @@ impl GatewayPorts {
             return Ok(None);
         };
         let request = || {
-            let mut request = kernel.handle.link().get().match_index(index);
+            let mut request = kernel.handle.link().dump().match_ifindex(index);
             request
                 .message_mut()
                 .attributes
-                .push(LinkAttribute::IfNetnsId(namespace));
+                .push(LinkAttribute::IfNetNsId(namespace));
             request.execute()
         };
         let mac = all("gateway interface", "read", request)

@@ -34,7 +34,7 @@ pub(super) struct Interface {
 
 pub(super) async fn interfaces(kernel: &Kernel) -> Result<BTreeMap<String, Interface>, Error> {
     let mut addresses = BTreeMap::<u32, BTreeSet<IpNet>>::new();
-    let dump = || kernel.handle.address().get().execute();
+    let dump = || kernel.handle.address().dump().execute();
     for message in all("addresses", "list", dump).await? {
         if message.header.scope == AddressScope::Universe && vip_mark(&message).is_none() {
             addresses

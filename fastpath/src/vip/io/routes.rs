@@ -10,7 +10,6 @@ use netlink_packet_route::route::{
 };
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
-use rtnetlink::IpVersion;
 
 use crate::error::Error;
 use crate::io::netlink::{Kernel, all, ask};
@@ -87,8 +86,8 @@ async fn found(kernel: &Kernel, prefix: u32) -> Result<BTreeSet<(u32, bool)>, Er
 /// Returns the routing rules of both IP versions. A kernel without policy routing has none.
 pub(crate) async fn all_rules(kernel: &Kernel) -> Result<Vec<RuleMessage>, Error> {
     let mut rules = Vec::new();
-    for version in [IpVersion::V4, IpVersion::V6] {
-        let dump = || kernel.handle.rule().get(version.clone()).execute();
+    for family in [AddressFamily::Inet, AddressFamily::Inet6] {
+        let dump = || kernel.handle.rule().dump().match_family(family).execute();
         match all("routing rules", "list", dump).await {
             Err(error) if error.is(&[libc::EOPNOTSUPP, libc::EAFNOSUPPORT]) => {}
             found => rules.extend(found?),
@@ -124,7 +123,7 @@ fn rule(mark: u32, is_ipv4: bool) -> RuleMessage {
 fn any_route(table: u32, is_ipv4: bool) -> RouteMessage {
     let mut route = RouteMessage::default();
     route.header.address_family = family(is_ipv4);
-    route.header.scope = RouteScope::NoWhere;
+    route.header.scope = RouteScope::Nowhere;
     route.attributes.push(RouteAttribute::Table(table));
     route
 }
@@ -140,7 +139,7 @@ pub(crate) fn route(table: u32, is_ipv4: bool, owner: VipOwner, bridge: u32) -> 
         VipOwner::At(_) => RouteType::Unicast,
     };
     if let VipOwner::At(address) = owner {
-        route.header.flags = RouteFlags::Onlink;
+        route.header.flags = RouteFlags::OnLink;
         route.attributes.extend([
             RouteAttribute::Gateway(address.into()),
             RouteAttribute::Oif(bridge),

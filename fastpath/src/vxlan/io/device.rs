@@ -75,13 +75,13 @@ pub(crate) fn read(options: &[InfoVxlan]) -> VxlanSettings {
         match option {
             InfoVxlan::Id(vni) => settings.vni = *vni,
             InfoVxlan::Port(port) => settings.port = *port,
-            InfoVxlan::PortRange(ports) => settings.source_ports = *ports,
+            InfoVxlan::PortRange(ports) => settings.source_ports = (ports.low, ports.high),
             InfoVxlan::Local(local) => settings.local = Some(IpAddr::V4(*local)),
             InfoVxlan::Local6(local) => settings.local = Some(IpAddr::V6(*local)),
             InfoVxlan::Ttl(ttl) => settings.ttl = *ttl,
             InfoVxlan::Df(df) => settings.unfragmented = *df == VxlanDf::Set,
             InfoVxlan::Learning(on) => settings.learning = *on,
-            InfoVxlan::UDPCsum(on) => settings.checksum = *on,
+            InfoVxlan::UdpCsum(on) => settings.checksum = *on,
             _ => {}
         }
     }

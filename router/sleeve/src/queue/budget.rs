@@ -45,7 +45,7 @@ impl Share {
         let _ = self
             .budget
             .0
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, update);
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, update);
         self.held
     }
 }

@@ -166,7 +166,7 @@ impl Polling {
         let join = |polling| (is_wanted && polling < POLLERS).then_some(polling + 1);
         let polling = &self.pollers.polling;
         polling
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, join)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, join)
             .ok()?;
         Some(Poll {
             window,

@@ -24,7 +24,7 @@ impl<const KIND: u16> RecordEntry for Later<KIND> {
     type Id = ();
 }
 
-/// Returns a router that knows the record of a peer with Weft 0.2.0 and an entry of this kind.
+/// Returns a router that knows the record of a peer with Weft 9.0.0 and an entry of this kind.
 fn beside_later<const KIND: u16>() -> Bench {
     let other = |mesh| MeshConfig {
         identity: Identity::from_secret([8; 32]),
@@ -36,7 +36,7 @@ fn beside_later<const KIND: u16>() -> Bench {
     mesh.set(
         &(),
         Some(&Software {
-            version: "0.2.0".into(),
+            version: "9.0.0".into(),
         }),
         there.now,
     );
@@ -73,7 +73,7 @@ fn an_unreadable_record_entry_is_reported_with_the_version_that_reads_it() {
         problem
             .remedy
             .text
-            .contains("upgrade this host to Weft 0.2.0"),
+            .contains("upgrade this host to Weft 9.0.0"),
         "{problem:?}"
     );
 }
@@ -83,7 +83,7 @@ fn a_record_entry_of_an_unknown_kind_is_no_problem() {
     let bench = beside_later::<1000>();
     assert_eq!(
         bench.node.status(bench.now).peers[0].version.as_deref(),
-        Some("0.2.0")
+        Some("9.0.0")
     );
     assert!(!is_reported(&bench));
 }

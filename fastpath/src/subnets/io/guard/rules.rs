@@ -163,7 +163,7 @@ pub(super) fn for_vrfs(is_ipv4: bool) -> RoutingRule {
 }
 
 pub(super) fn is_for_vrfs(rule: &RuleMessage) -> bool {
-    rule.attributes.contains(&RuleAttribute::L3MDev(true))
+    rule.attributes.contains(&RuleAttribute::L3MDev)
 }
 
 /// Returns the rules that get subnets past those of a VPN. What skips the guard by one of the
@@ -308,11 +308,11 @@ impl RoutingRule {
                 RuleAttribute::Priority(priority) => rule.priority = *priority,
                 RuleAttribute::Source(address) => rule.from = network(address, header.src_len),
                 RuleAttribute::Destination(address) => rule.to = network(address, header.dst_len),
-                RuleAttribute::Iifname(name) => rule.interface = Some(name.clone()),
-                RuleAttribute::L3MDev(is_set) => rule.is_for_vrfs = *is_set,
+                RuleAttribute::IifName(name) => rule.interface = Some(name.clone()),
+                RuleAttribute::L3MDev => rule.is_for_vrfs = true,
                 RuleAttribute::FwMark(mark) => rule.mark = Some(*mark),
                 RuleAttribute::FwMask(mask) => rule.mask = Some(*mask),
-                RuleAttribute::IpProtocol(protocol) => rule.protocol = Some((*protocol).into()),
+                RuleAttribute::IpProtocol(protocol) => rule.protocol = (*protocol).try_into().ok(),
                 RuleAttribute::SourcePortRange(ports) => rule.source_port = Some(ports.start),
                 RuleAttribute::DestinationPortRange(ports) => {
                     rule.destination_port = Some(ports.start)
@@ -325,10 +325,7 @@ impl RoutingRule {
 
     pub(super) fn message(&self, table: u32) -> RuleMessage {
         let mut message = RuleMessage::default();
-        let only = |port| RulePortRange {
-            start: port,
-            end: port,
-        };
+        let only = |port| RulePortRange::new(port, port);
         let (action, target) = match self.action {
             Action::Nop => (RuleAction::Nop, None),
             Action::Goto(target) => (RuleAction::Goto, Some(target)),
@@ -345,7 +342,7 @@ impl RoutingRule {
             target.map(RuleAttribute::Goto),
             self.from.map(|from| RuleAttribute::Source(from.addr())),
             self.to.map(|to| RuleAttribute::Destination(to.addr())),
-            self.interface.clone().map(RuleAttribute::Iifname),
+            self.interface.clone().map(RuleAttribute::IifName),
             self.mark.map(RuleAttribute::FwMark),
             self.mask.map(RuleAttribute::FwMask),
             self.protocol
@@ -366,10 +363,9 @@ impl RoutingRule {
             ]);
         } else if self.is_for_vrfs {
             // The kernel refuses a table in such a rule.
-            message.attributes.extend([
-                RuleAttribute::L3MDev(true),
-                RuleAttribute::SuppressIfGroup(table),
-            ]);
+            message
+                .attributes
+                .extend([RuleAttribute::L3MDev, RuleAttribute::SuppressIfGroup(table)]);
         } else {
             message.attributes.push(RuleAttribute::Table(table));
         }
