@@ -286,7 +286,7 @@ e2e-soak: build-release setup-test
 baseline: setup
 	@tests/upgrade/baseline.sh
 
-# WEFT_BASELINE=v0.1.0: another commit than that of tests/upgrade/baseline.
+# WEFT_BASELINE=v0.2.0: another commit than that of tests/upgrade/baseline.
 ### three hosts are upgraded from the baseline and rolled back, under traffic; docs/protocol.md
 e2e-upgrade: setup-test
 	$(CARGO) build $(TESTED) --bin weft --bin weft-net --bin weft-docker --test upgrade
@@ -357,7 +357,7 @@ e2e-rollout: setup-package build
 	@tests/kubernetes/install.sh
 	@WEFT_TIMED=1 WEFT_IMAGE=$(RELEASE_IMAGE) tests/kubernetes/e2e.sh rollout helm
 
-# CASES=Cyclonus/^1: only these. Needs Go 1.26, or micromamba installs it.
+# CASES=Cyclonus/^1: only these. Needs Go 1.27, or micromamba installs it.
 ### upstream's suites for NetworkPolicy and ClusterNetworkPolicy on a real cluster
 e2e-conformance:
 	@$(MAKE) --no-print-directory e2e-kubernetes MODES=upstream

@@ -1,6 +1,6 @@
 # shellcheck shell=sh disable=SC2154
 # Source this with $root (the repository) and $arch (x86_64 or aarch64) set.
-# `cargo --target $triple` then builds static binaries. A missing compiler, linker or libpcap is
+# `cargo --target $triple` then builds static binaries. A missing linker or libpcap is
 # downloaded; files that are not installed are kept in $work.
 case $arch in
   x86_64) debian_arch=amd64 ;;
@@ -41,22 +41,15 @@ unpack() {
 
 [ "$arch" = "$(uname -m)" ] || "$root/tests/scripts/setup.sh" cross
 if ! has_target "$triple"; then
-  if ! command -v micromamba >/dev/null; then
-    echo "the Rust standard library for $triple is missing:" \
-      "run 'rustup target add $triple', or install micromamba" >&2
-    exit 1
-  fi
-  echo "using Rust for $triple from conda-forge"
-  [ -d "$static/rust" ] ||
-    micromamba create -q -y -p "$static/rust" -c conda-forge rust=1.94.0 "rust-std-$triple=1.94.0"
-  PATH=$static/rust/bin:$PATH
+  echo "the Rust standard library for $triple is missing: run 'rustup target add $triple'" >&2
+  exit 1
 fi
 
 unpack libpcap0.8-dev
 mkdir -p "$work/lib"
 cp "$work/libpcap0.8-dev/usr/lib/$arch-linux-gnu/libpcap.a" "$work/lib/"
 "$arch-linux-gnu-ar" d "$work/lib/libpcap.a" pcap-dbus.o
-"$gcc" -O2 -c "$root/packages/static.c" -o "$work/lib/static.o"
+"$gcc" -std=gnu2x -O2 -c "$root/packages/static.c" -o "$work/lib/static.o"
 export LIBPCAP_LIBDIR="$work/lib"
 
 # Keep build paths out of the binaries. The last matching prefix wins.

@@ -81,7 +81,7 @@ neighbours() {
 upstream() (
   local root=$work/agnhost module agnhost
   if ! command -v go >/dev/null; then
-    conda "$K/go" go-nocgo=1.26
+    conda "$K/go" go-nocgo=1.27
     PATH=$K/go/bin:$PATH
   fi
   # Without optimisation, client-go compiles much faster.

@@ -59,8 +59,19 @@ fn tally(host: &Host) -> PathBuf {
 pub(crate) fn compile_library(fabric: &Fabric, name: &str, source: &str) -> Result<PathBuf> {
     let library = fabric.home().join(format!("{name}.so"));
     let mut gcc = Command::new("gcc");
+    // GCC 12 of Debian 12 knows C23 only by this name.
     gcc.args([
-        "-O2", "-Wall", "-Werror", "-shared", "-fPIC", "-x", "c", "-", "-ldl", "-o",
+        "-std=gnu2x",
+        "-O2",
+        "-Wall",
+        "-Werror",
+        "-shared",
+        "-fPIC",
+        "-x",
+        "c",
+        "-",
+        "-ldl",
+        "-o",
     ])
     .arg(&library);
     command::run(&mut gcc, source, Duration::from_secs(30))?.success(&format!("gcc {name}.c"))?;

@@ -2,7 +2,7 @@
 # baseline.sh: builds the commit that the file `baseline` names, and prints a directory with its
 # `bin` and its `source`. Fails if that commit is no earlier version, or if a golden file was
 # changed or deleted since. Each commit is built only once.
-#   WEFT_BASELINE=v0.1.0   another commit
+#   WEFT_BASELINE=v0.2.0   another commit
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 target=$(tests/scripts/target.sh)

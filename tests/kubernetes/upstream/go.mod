@@ -1,6 +1,6 @@
 module weft.invalid/upstream
 
-go 1.26.6
+go 1.27.0
 
 require (
 	github.com/mattfenwick/cyclonus v0.5.6
