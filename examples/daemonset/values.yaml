@@ -70,6 +70,6 @@ resources:
     requests: {cpu: 1m, memory: 8Mi}
     limits: {memory: 64Mi}
 
-# Replaces the routers with cleanup pods; running pods lose their network. `helm uninstall` does
-# that itself, so this is for tools that only render the chart.
+# Replaces the routers with cleanup pods; running pods lose their network. `helm uninstall` alone
+# cleans no node.
 uninstall: false

@@ -3,7 +3,6 @@
 
 pub(crate) mod admin_policies;
 pub(crate) mod api_server;
-pub(crate) mod cleanup;
 pub(crate) mod cluster;
 mod cluster_policies;
 pub(crate) mod error_log;

@@ -147,11 +147,6 @@ enum Command {
         #[arg(long, value_name = "PATH")]
         remove: Vec<PathBuf>,
     },
-    /// Wait until a DaemonSet of clean-up pods has finished on all nodes that are up, and delete it
-    AwaitCleanup {
-        /// The name of the DaemonSet
-        name: String,
-    },
     /// Do nothing until SIGTERM
     Wait,
 }
@@ -183,7 +178,6 @@ fn run(args: Args) -> Result<()> {
         Command::Launch => runtime.block_on(launch(args)),
         Command::Run => runtime.block_on(run_controllers(args)),
         Command::Leave { remove } => runtime.block_on(leave(args.node_name()?, remove)),
-        Command::AwaitCleanup { name } => runtime.block_on(await_cleanup(name)),
         Command::Wait => runtime.block_on(wait()),
         // `main` has handled it, because it needs neither a log nor a runtime.
         Command::Ready => Ok(()),
@@ -193,10 +187,6 @@ fn run(args: Args) -> Result<()> {
 async fn wait() -> Result<()> {
     signal(SignalKind::terminate())?.recv().await;
     Ok(())
-}
-
-async fn await_cleanup(name: &str) -> Result<()> {
-    io::cleanup::finish(&ApiServer::new(CONNECT_TIMEOUT).await?, name).await
 }
 
 async fn leave(node: &str, directories: &[PathBuf]) -> Result<()> {

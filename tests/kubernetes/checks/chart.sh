@@ -89,7 +89,18 @@ helm_bad_upgrade() { # no router starts with this setting
     helm rollback weft && rolled_out && arrived 0.5 0
 }
 
-helm_uninstall() { # as README says for tools that run no hooks
+# As a tool does after a failure. The DaemonSet stands for the hook that chart 0.2.0 leaves behind.
+helm_reinstall() {
+  local before
+  before=$(address near; address far)
+  traffic
+  helm get values weft -o yaml >"$K/now/values.yaml" && helm uninstall weft --wait &&
+    ours create -f "$here/stale-hook.yaml" && soon says ImagePull ours get pods &&
+    helm install weft "$chart" -f "$K/now/values.yaml" && rolled_out && arrived 60 6000 &&
+    [ "$(address near; address far)" = "$before" ] && ! ours get daemonset weft-uninstall
+}
+
+helm_uninstall() { # as the guide says
   helm upgrade --install weft "$chart" --reuse-values --set uninstall=true && rolled_out &&
     helm uninstall weft && nothing_left
 }
@@ -109,5 +120,7 @@ chart_checks() {
   holds "a failed installation of the plugin is a problem until its cause is gone" \
     failed_installation
   holds "a pool that is not in the ConfigMap is a problem until it is there" misplaced_pool
+  holds "pods keep their network and their addresses through an uninstall and an install" \
+    helm_reinstall
   holds "the chart leaves nothing behind" helm_uninstall
 }

@@ -147,13 +147,6 @@ bad_image_on_full_nodes() {
     kubectl delete pods -l name=filler && soon count_full 0
 }
 
-uninstalled_by_helm() { # node3 has lost its power
-  cluster gone node3 &&
-    kubectl wait --for=condition=Ready=Unknown --timeout="${TIMEOUT}s" node/node3 &&
-    helm uninstall weft && kubectl delete node node3 && nothing_left &&
-    ! says weft kubectl get daemonsets,jobs,serviceaccounts,clusterroles,clusterrolebindings -A
-}
-
 operation_checks() {
   holds "the pods of a dual-stack cluster have IPv6 without a setting" dual_stack_by_default ||
     return
@@ -173,6 +166,5 @@ operation_checks() {
     holds "a missing image costs one of them its router, until the rollback" \
       bad_image_on_full_nodes
   }
-  holds "helm uninstall leaves nothing behind, and does not wait for a dead node" \
-    uninstalled_by_helm
+  holds "the chart leaves nothing behind" helm_uninstall
 }
