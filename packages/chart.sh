@@ -10,9 +10,6 @@ trap 'rm -rf "$work"' EXIT
 mkdir "$work/weft"
 cp -r Chart.yaml templates uninstall.yaml values.schema.json values.yaml weft.yaml "$work/weft/"
 if [ $# -gt 1 ]; then
-  sed -i -e "s#^  repository: .*#  repository: $2#" -e "s#^  tag: .*#  tag: \"$3\"#" \
-    -e "s#^  digest: .*#  digest: $4#" "$work/weft/values.yaml"
-  # A value that is null falls back to the manifest.
   sed -i "s#image: weft.invalid/.*#image: $2:$3@$4#" "$work/weft/weft.yaml"
 fi
 tar -C "$work" --sort=name --mtime="@${SOURCE_DATE_EPOCH:-$(date +%s)}" --owner=0 --group=0 \

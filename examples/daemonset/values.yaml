@@ -1,11 +1,12 @@
 # A value that is null or missing has its default. Only a limit, or an entry of `nodeSelector`, is
 # removed by `null`.
 
-# The image of all containers. Set a digest (sha256:…) to pin it regardless of the tag.
+# The image of all containers; by default that of weft.yaml, so that it follows the chart under
+# `--reuse-values` too. A digest (sha256:…) pins it regardless of the tag, and "" unpins it.
 image:
-  repository: weft.invalid/weft
-  tag: "0.3.0"
-  digest: ""
+  repository: null
+  tag: null
+  digest: null
   pullPolicy: IfNotPresent
 
 # Pull secrets in the release namespace, as in a pod spec: [{name: registry}]

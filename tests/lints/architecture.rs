@@ -532,8 +532,8 @@ fn every_row_of_the_threat_model_names_a_test_function() -> Result<()> {
 /// With the tag of the previous version, a new manifest would start no rollout.
 #[test]
 fn the_manifests_and_the_chart_name_the_image_of_this_version() -> Result<()> {
-    let tag = Regex::new(r#"(?m)(?:weft\.invalid/weft:|^  tag: "|^appVersion: )([^"\s]+)"#)?;
-    for name in ["weft.yaml", "uninstall.yaml", "values.yaml", "Chart.yaml"] {
+    let tag = Regex::new(r#"(?m)(?:weft\.invalid/weft:|^appVersion: )([^"\s]+)"#)?;
+    for name in ["weft.yaml", "uninstall.yaml", "Chart.yaml"] {
         let text = std::fs::read_to_string(root()?.join("examples/daemonset").join(name))?;
         let mut tags = Vec::from_iter(tag.captures_iter(&text).map(|found| found[1].to_owned()));
         tags.dedup();

@@ -43,8 +43,8 @@ value replaces one only if it is there.
   {{- $image := print (default $repository $given.repository) ":" (default $tag $given.tag) -}}
   {{- if $given.digest -}}
     {{- $image }}@{{ $given.digest -}}
-  {{- else if and (eq $image $tagged) (not (hasKey $given "digest")) -}}
-    {{- $default -}}
+  {{- else if and (eq (default $tag $given.tag) $tag) (not (hasKey $given "digest")) -}}
+    {{- $image }}{{ trimPrefix $tagged $default -}}
   {{- else -}}
     {{- $image -}}
   {{- end -}}

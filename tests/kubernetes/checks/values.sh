@@ -56,7 +56,11 @@ copies_render_alike() ( # one with CRLF, and a release's, whose image is pinned
     diff <(render '{}') <(render '{}' "$work/crlf" | tr -d '\r') &&
     "$root/packages/chart.sh" "$work/chart.tgz" example.org:5000/weft 1 "$digest" &&
     says "image: example.org:5000/weft:1@$digest" render 'image: null' "$work/chart.tgz" &&
-    ! says "$digest" render 'image: {tag: 2, digest: null}' "$work/chart.tgz"
+    says "image: mirror/weft:1@$digest" render 'image: {repository: mirror/weft}' \
+      "$work/chart.tgz" &&
+    ! says "$digest" render 'image: {tag: 2}' "$work/chart.tgz" &&
+    # `--reuse-values` would carry a default of one chart over to the next.
+    ! tar -xzOf "$work/chart.tgz" weft/values.yaml | grep -E '^  (repository|tag|digest): [^n]'
 )
 
 value_checks() {
