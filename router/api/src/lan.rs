@@ -96,7 +96,7 @@ pub struct ServiceAddress {
     pub ports: Vec<(u16, String)>,
     /// Whether a node forwards connections only to its own pods (`externalTrafficPolicy: Local`).
     pub is_local: bool,
-    /// Whether this node has a ready pod of the service. Relevant only with `is_local`.
+    /// Whether this node has a serving pod of the service. Relevant only with `is_local`.
     pub has_pods: bool,
 }
 

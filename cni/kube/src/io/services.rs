@@ -313,15 +313,16 @@ fn read_port(port: &v1::ServicePort) -> Option<(u16, String)> {
     Some((number, protocol.to_lowercase()))
 }
 
-/// Returns the service that an `EndpointSlice` belongs to, if the slice has a ready pod on this
-/// node.
+/// Returns the service that an `EndpointSlice` belongs to, if the slice has a pod on this node
+/// that serves. Like kube-proxy, it counts a terminating one, which finishes its requests.
 fn served_here(slice: &EndpointSlice, node: &str) -> Option<String> {
-    let has_ready_pod = slice.endpoints.iter().any(|endpoint| {
-        // The API defines a missing condition as ready.
-        let ready = endpoint.conditions.as_ref().and_then(|all| all.ready);
-        endpoint.node_name.as_deref() == Some(node) && ready.unwrap_or(true)
+    let has_serving_pod = slice.endpoints.iter().any(|endpoint| {
+        // The API defines a missing `ready` as true.
+        let mut conditions = endpoint.conditions.iter();
+        let serves = conditions.all(|all| all.ready != Some(false) || all.serving == Some(true));
+        endpoint.node_name.as_deref() == Some(node) && serves
     });
-    if !has_ready_pod {
+    if !has_serving_pod {
         return None;
     }
     let namespace = slice.namespace()?;
@@ -334,6 +335,29 @@ mod tests {
     use weft_testbed::assert_problem;
 
     use super::*;
+
+    #[test]
+    fn a_terminating_pod_counts_while_it_serves() {
+        let service = |node: &str, conditions| {
+            let slice = json!({
+                "metadata": {"namespace": "shop", "labels": {"kubernetes.io/service-name": "web"}},
+                "addressType": "IPv4",
+                "endpoints": [{"addresses": [], "nodeName": node, "conditions": conditions}],
+            });
+            served_here(&serde_json::from_value(slice).unwrap(), "here")
+        };
+        let draining = json!({"ready": false, "serving": true, "terminating": true});
+        assert_eq!(
+            service("here", draining.clone()).as_deref(),
+            Some("shop/web")
+        );
+        assert_eq!(service("here", json!({})).as_deref(), Some("shop/web"));
+        assert_eq!(service("there", draining), None);
+        assert_eq!(
+            service("here", json!({"ready": false, "serving": false})),
+            None
+        );
+    }
 
     #[test]
     fn a_denied_write_is_a_problem_and_a_throttled_one_is_not() {
