@@ -443,6 +443,7 @@ impl NodeReconciler {
             .settings
             .shared_address(&self.node, nodes, is_reachable);
         let mut problems = Vec::from_iter(shared_address);
+        problems.extend(self.settings.sites_without_gateway(nodes));
         // The only step for a router of another cluster is a reset, which solves the problem
         // without the user.
         if affiliation == Affiliation::Other && step.is_none() {

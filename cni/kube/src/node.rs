@@ -1,6 +1,6 @@
 //! The relevant fields of Node objects, and the router settings that are derived from them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use serde_json::json;
@@ -158,6 +158,29 @@ impl Settings {
         Some(problem(Code::NodeAddressShared, address, text, remedy))
     }
 
+    /// Reports the sites that are cut off from the others, because they have no gateway.
+    pub fn sites_without_gateway(&self, nodes: &Nodes) -> Vec<Problem> {
+        let routers = || nodes.values().filter(|node| node.peer.is_some());
+        let mut sites: BTreeSet<&str> = routers().map(|node| self.site(node)).collect();
+        if sites.len() < 2 {
+            return Vec::new();
+        }
+        for gateway in nodes.values().filter(|node| node.gateway) {
+            sites.remove(self.site(gateway));
+        }
+        let problem = |site: &str| {
+            let text = format!(
+                "site {site} has no node with the label {GATEWAY_LABEL}, so its pods reach no \
+                 other site"
+            );
+            let remedy = format!(
+                "run `kubectl label node NODE {GATEWAY_LABEL}=true` for a node of that site"
+            );
+            Problem::error(Code::NoGateway, site, text, remedy)
+        };
+        sites.into_iter().map(problem).collect()
+    }
+
     /// Renders the node-specific config file for `weft launch`.
     pub fn file(&self, name: &str, here: &Node, nodes: &Nodes) -> String {
         // Strings and arrays have the same syntax in JSON and TOML.
@@ -291,5 +314,30 @@ peers = ["10.0.0.2:6783","quic://192.0.2.4:6783","host9","quic://far"]
             "{}",
             file("b")
         );
+    }
+
+    #[test]
+    fn a_site_without_a_gateway_is_named_once_there_are_two_sites() {
+        let settings = Settings {
+            port: 6783,
+            site: "default".into(),
+            others: Vec::new(),
+        };
+        let named = |nodes: &[(Option<&str>, bool)]| {
+            let nodes = (0..).zip(nodes).map(|(number, (site, gateway)): (u8, _)| {
+                let node = Node {
+                    peer: Some(number.to_string()),
+                    site: site.map(str::to_owned),
+                    gateway: *gateway,
+                    ..Node::default()
+                };
+                (number.to_string(), node)
+            });
+            let problems = settings.sites_without_gateway(&nodes.collect());
+            Vec::from_iter(problems.into_iter().map(|problem| problem.subject))
+        };
+        assert!(named(&[(None, false), (None, false)]).is_empty());
+        assert_eq!(named(&[(None, false), (Some("paris"), true)]), ["default"]);
+        assert!(named(&[(None, false), (None, true), (Some("paris"), true)]).is_empty());
     }
 }

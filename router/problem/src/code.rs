@@ -133,7 +133,8 @@ codes! {
     /// A router of another cluster dials this one, or answers its dials. No frames pass between the
     /// two.
     OtherCluster = "other-cluster" [],
-    /// Two routers of different sites try to connect, but one of them is not a gateway.
+    /// Two routers of different sites try to connect, but one of them is not a gateway; or a site
+    /// of a Kubernetes cluster has none.
     NoGateway = "no-gateway" [],
     /// A peer has another address range, IPv6 prefix, VNI or cipher, or no datapath that this
     /// router has too.

@@ -92,6 +92,10 @@ impl Host {
         match &self.installation {
             Installation::Service => format!("`{key}` in /etc/weft/weft.toml"),
             Installation::Manual { .. } => format!("--{key}"),
+            // These differ between the nodes.
+            Installation::DaemonSet { .. } if ["gateway", "site"].contains(&key) => {
+                format!("the node label weft.dev/{key}")
+            }
             Installation::DaemonSet { .. } => {
                 let variable = key.to_uppercase().replace('-', "_");
                 format!("WEFT_{variable} in the DaemonSet")
