@@ -41,8 +41,6 @@ pub struct Pod {
     pub is_weft: bool,
     /// Whether it has [`FULL_LABEL`].
     pub is_labelled: bool,
-    /// Whether its affinity names that label. A pod that does not know it would never remove it.
-    pub knows_label: bool,
     /// The hash of its DaemonSet's template.
     pub revision: String,
     /// When it was created, as Unix time in seconds.
@@ -72,15 +70,6 @@ impl PodSpec {
         let path = format!("{required}/nodeSelectorTerms/0/matchFields/0/values/0");
         let named = self.affinity.pointer(&path).and_then(|name| name.as_str());
         self.node_name.as_deref().or(named)
-    }
-
-    /// Whether the pod keeps away from those with [`FULL_LABEL`].
-    pub fn avoids_label(&self) -> bool {
-        let required = "/podAntiAffinity/requiredDuringSchedulingIgnoredDuringExecution";
-        let terms = self.affinity.pointer(required);
-        let terms = terms.and_then(|terms| terms.as_array());
-        let mut terms = terms.into_iter().flatten();
-        terms.any(|term| term["labelSelector"]["matchLabels"][FULL_LABEL].is_string())
     }
 }
 

@@ -96,13 +96,10 @@ fn with_hint(error: NetnsError, name: &str) -> ApiError {
     ))
 }
 
-/// Whether the router's DNS server works. The status says so too, but grows with the host, and is
-/// needed only for a router of 0.1.
+/// Whether the router's DNS server works. The status says so too, but grows with the host.
 fn answers_names(context: &Context<'_>) -> bool {
-    if let Ok(Response::DockerHost(host)) = context.client.call(&Request::DockerHost) {
-        return host.has_dns;
-    }
-    status(context).is_some_and(|status| status.dns.is_some())
+    let answer = context.client.call(&Request::DockerHost);
+    matches!(answer, Ok(Response::DockerHost(host)) if host.has_dns)
 }
 
 /// Returns the status for a step that can do without it.

@@ -113,7 +113,8 @@ codes! {
     SavedRules = "saved-rules" [commands],
 
     // Peers and sites.
-    /// Another router runs a version of Weft that has no protocol version in common with this one.
+    /// Another router runs a version of Weft that is more than one minor version from this one,
+    /// or has no protocol version in common with it.
     VersionMismatch = "version-mismatch" [],
     /// This router cannot read a cluster entry, or part of a peer's record, that a later version of
     /// Weft has written.
@@ -215,9 +216,6 @@ codes! {
     /// A host may not enforce the current network policies, because it is cut off or cannot apply
     /// them.
     PoliciesStale = "policies-stale" [],
-    /// A host runs containers of a private Docker network, but is too old to keep other networks
-    /// away from them.
-    NetworkUnenforced = "network-unenforced" [],
     /// A Docker network is private on some hosts, and shared on others.
     NetworkConflict = "network-conflict" [],
     /// An isolated container has another interface, on which its policies are not enforced.

@@ -75,10 +75,16 @@ pub(super) fn problems(network: &Network) -> impl Iterator<Item = Problem> {
     let records = network
         .mesh
         .records()
-        .filter_map(|record| unreadable_record(network, record));
+        .filter_map(|record| unreadable_record(network, record).or_else(|| skew(network, record)));
     records
         .take(REPORT_LIMIT)
         .chain(unreadable_cluster_entries(network))
+}
+
+/// Reports a peer of too distant a version, while it runs in this cluster.
+fn skew(network: &Network, record: &Record) -> Option<Problem> {
+    let is_peer = network.mesh.reaches(record.name) && !network.is_other_cluster(record.name);
+    is_peer.then(|| Software::skew(record))?
 }
 
 /// Reports the cluster entries that this router cannot read.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use weft_api::{Code, PeerProblem, Severity};
+use weft_api::{Code, PeerProblem, Problem, Severity};
 use weft_fastpath::MacAddr;
 use weft_gossip::{Incarnation, PeerName, Record, RecordEntry};
 use weft_schema::Kind;
@@ -144,6 +144,29 @@ impl Software {
         let software: Self = record.entries.get(&()).readable()?;
         let truncated = format!("{:.32}", software.version);
         Some(truncated.escape_debug().to_string())
+    }
+
+    /// Reports a peer that is more than one minor version from this router. Such versions may
+    /// exchange traffic, but nothing says that they enforce the same rules.
+    pub(crate) fn skew(record: &Record) -> Option<Problem> {
+        let series = |version: &str| {
+            let mut numbers = version.split('.').map(str::parse::<u32>);
+            Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
+        };
+        let version = Self::version_of(record)?;
+        let theirs = series(&version)?;
+        let ours = series(env!("CARGO_PKG_VERSION"))?;
+        if theirs.0 == ours.0 && theirs.1.abs_diff(ours.1) <= 1 {
+            return None;
+        }
+        let nickname = &record.nickname;
+        let text = format!(
+            "{nickname} runs Weft {version}, which is too far from this host's version: policies \
+             and private networks may not hold between them"
+        );
+        let older = if theirs < ours { nickname } else { "this host" };
+        let remedy = format!("upgrade {older}, by one minor version at a time");
+        Some(Problem::error(Code::VersionMismatch, nickname, text, remedy).about([record.name]))
     }
 }
 

@@ -12,7 +12,6 @@ use weft_fastpath::{HostNetworks, PrivatePort};
 use weft_gossip::PeerName;
 use weft_policy::{Membership, Networks};
 
-use super::entries::PolicyState;
 use super::permits::Identification;
 use super::{Exemptions, LocalContainer, Workloads};
 use crate::containers::index::{Difference, Listed, NameIndex};
@@ -200,36 +199,18 @@ pub(crate) fn problems(names: &NameIndex, network: &Network) -> Vec<Problem> {
         }
     }
 
-    let is_too_old = |peer: &PeerName| {
-        let record = network.mesh.record(*peer);
-        record.is_some_and(|record| !PolicyState::of(record).knows_networks)
-    };
     let list = |peers: &BTreeSet<PeerName>| {
         let nicknames = peers.iter().take(NAMED).map(|peer| network.nickname(*peer));
         Vec::from_iter(nicknames.collect::<BTreeSet<_>>()).join(", ")
     };
     let mut problems = Vec::new();
     for (name, closed) in private {
-        let open = shared.remove(name).unwrap_or_default();
-        let (old, others): (BTreeSet<_>, BTreeSet<_>) = open.into_iter().partition(is_too_old);
-        if !old.is_empty() {
-            problems.push(unenforced(name, &list(&old)));
-        }
-        if !others.is_empty() {
-            problems.push(conflict(name, &list(&closed), &list(&others)));
+        if let Some(open) = shared.get(name) {
+            problems.push(conflict(name, &list(&closed), &list(open)));
         }
     }
     problems.truncate(NAMED);
     problems
-}
-
-fn unenforced(name: &str, hosts: &str) -> Problem {
-    let message = format!(
-        "the network {name} is private, but Weft on {hosts} is too old to enforce that: its \
-         containers there are open to other networks"
-    );
-    let remedy = format!("upgrade Weft on {hosts}");
-    Problem::warning(Code::NetworkUnenforced, name, message, remedy)
 }
 
 fn conflict(name: &str, private: &str, shared: &str) -> Problem {

@@ -112,7 +112,7 @@ impl RoomController {
             Some(successor) if successor.is_labelled => true,
             Some(successor) if node.makes_room_for(&successor) => {
                 let is_worth_trying = self.is_worth_trying(&successor, memory).await?;
-                if is_worth_trying && successor.knows_label {
+                if is_worth_trying {
                     self.set_label(&successor.name, true).await?;
                 }
                 is_worth_trying

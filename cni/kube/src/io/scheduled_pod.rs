@@ -47,7 +47,6 @@ pub(super) fn read(object: &ScheduledPod) -> Option<Pod> {
         requests: object.spec.demands.requests(),
         is_weft: label(NAME_LABEL) == Some(WEFT),
         is_labelled: label(FULL_LABEL).is_some(),
-        knows_label: object.spec.avoids_label(),
         revision: label("controller-revision-hash")
             .unwrap_or_default()
             .to_owned(),

@@ -208,18 +208,6 @@ fn a_cluster_has_rules_for_networks_only_while_one_is_private() {
 }
 
 #[test]
-fn a_host_that_is_too_old_to_keep_a_network_private_is_named() {
-    let (mut bench, mut peers) = beside_peer();
-    let registration = wire::Registration {
-        network: Some("back".into()),
-        ..Default::default()
-    };
-    set_remote(&mut bench, &mut peers, 1, Some(registration));
-    let problem = bench.assert_problem(Code::NetworkUnenforced);
-    assert_eq!(problem.subject, "back");
-}
-
-#[test]
 fn rules_that_follow_remote_containers_equal_those_computed_from_nothing() {
     let (mut bench, mut peers) = beside_peer();
     let mut random = StdRng::seed_from_u64(1);

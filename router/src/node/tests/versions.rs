@@ -139,3 +139,28 @@ fn a_later_code_keeps_its_name_but_other_text_is_not_shown() {
         .map(|problem| problem.code);
     assert_eq!(Vec::from_iter(codes), ["later-code", "unknown", "unknown"]);
 }
+
+#[test]
+fn a_peer_is_reported_unless_its_minor_version_is_adjacent() {
+    let mut bench = Bench::new();
+    let minor: u32 = env!("CARGO_PKG_VERSION_MINOR").parse().unwrap();
+    for (distance, remedy) in [
+        (-2, Some("upgrade here,")),
+        (-1, None),
+        (1, None),
+        (2, Some("upgrade this host,")),
+    ] {
+        let version = format!("0.{}.7", minor.strict_add_signed(distance));
+        let mesh = &mut bench.node.peers.network.mesh;
+        mesh.set(&(), Some(&Software { version }), bench.now);
+        bench.quiet();
+        let record = bench.node.peers.network.mesh.own_record();
+        let found = Software::skew(record).map(|problem| problem.remedy.text);
+        assert_eq!(found.is_some(), remedy.is_some(), "{distance}");
+        assert!(
+            remedy
+                .zip(found)
+                .is_none_or(|(start, text)| text.starts_with(start))
+        );
+    }
+}
