@@ -95,7 +95,7 @@ pub use host::Needs;
 pub use host::UnderlayAddress;
 pub use host::io::{Inspector, Prerequisites};
 pub use host::routes::Overlap;
-pub use host::support::Support;
+pub use host::support::{KERNEL_OPTIONS, KernelOption, Support};
 pub use io::Teardown;
 pub use io::release::Release;
 pub use io::routes::interface_towards;

@@ -68,7 +68,7 @@ pub use boot::guard;
 pub use catalogue::idle_metrics;
 use catch_up::CatchUp;
 use reattach::Reattach;
-pub use refusal::{check, overlapping_routes, underlay_in_vrf};
+pub use refusal::{check, check_kernel, overlapping_routes, underlay_in_vrf};
 use reload::Reloader;
 pub use reload::{ConfigSource, Reloaded};
 use resources::HostResources;

@@ -97,7 +97,7 @@ pub use hook::Hook;
 pub use io::revisions::NOTIFICATION_GROUPS;
 pub use ip_version::{IpVersion, octets};
 pub use list::TableList;
-pub use module::request_bridge_netfilter;
+pub use module::{has_expression, request_bridge_netfilter};
 pub use nat::{NatMap, Translation};
 pub use table::{
     Base, Bound, Chain, Count, CtDirection, CtKey, Element, Expression, Family, Header, Key, Limit,

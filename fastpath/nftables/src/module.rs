@@ -1,5 +1,4 @@
-//! Makes the kernel load `br_netfilter`, without `CAP_SYS_MODULE` or a `modprobe` binary in our
-//! container.
+//! Makes the kernel load modules, without `CAP_SYS_MODULE` or a `modprobe` binary in our container.
 //!
 //! The xtables `physdev` match depends on `br_netfilter`, so the kernel autoloads the module when
 //! it validates a `physdev` rule. One transaction adds such a rule and deletes its table again, so
@@ -19,8 +18,32 @@ const CHAIN: &str = "unused";
 /// # Errors
 /// The kernel lacks nf_tables, `nft_compat` or `xt_physdev`.
 pub fn request_bridge_netfilter() -> Result<(), Error> {
+    try_rule(Family::Ipv4, |list| list.nest(NFTA_LIST_ELEM, is_bridged))
+}
+
+/// Whether the kernel has this family with this expression, such as `fib`. It loads their modules,
+/// and changes no table.
+///
+/// # Errors
+/// The caller lacks `CAP_NET_ADMIN`, or netlink fails.
+pub fn has_expression(family: Family, name: &str) -> Result<bool, Error> {
+    // The kernel looks up an expression before it reads its attributes. The empty one after it
+    // aborts the transaction in any case.
+    let tried = try_rule(family, |list| {
+        list.nest(NFTA_LIST_ELEM, |one| one.text(NFTA_EXPR_NAME, name));
+        list.nest(NFTA_LIST_ELEM, |_| {});
+    });
+    match tried {
+        Err(error) if error.is(&[libc::ENOENT, libc::EOPNOTSUPP]) => Ok(false),
+        Err(error) if !error.is(&[libc::EINVAL]) => Err(error),
+        Ok(()) | Err(_) => Ok(true),
+    }
+}
+
+/// Adds a rule to a new table, and deletes that in the same transaction.
+fn try_rule(family: Family, expressions: impl FnOnce(&mut Attributes<'_>)) -> Result<(), Error> {
     let table_id = TableId {
-        family: Family::Ipv4,
+        family,
         name: "weft_module".to_owned(),
         what: "module autoload table",
     };
@@ -32,9 +55,7 @@ pub fn request_bridge_netfilter() -> Result<(), Error> {
     batch.message("rule".to_owned(), NFT_MSG_NEWRULE, CREATE, |rule| {
         rule.text(NFTA_RULE_TABLE, &table_id.name);
         rule.text(NFTA_RULE_CHAIN, CHAIN);
-        rule.nest(NFTA_RULE_EXPRESSIONS, |list| {
-            list.nest(NFTA_LIST_ELEM, is_bridged)
-        });
+        rule.nest(NFTA_RULE_EXPRESSIONS, expressions);
     });
     batch.delete_table();
     socket

@@ -9,6 +9,7 @@ mod leaks;
 mod named;
 mod neighbours;
 mod ranges;
+mod trial;
 mod trusted;
 mod underlay;
 

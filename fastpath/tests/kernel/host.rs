@@ -317,7 +317,13 @@ fn the_inspector_reports_kernel_support_and_leftovers() {
             .support(Some(&desired))
             .await
             .unwrap();
-        assert!(support.bridge && support.veth, "{support:?}");
+        assert!(
+            support
+                .missing
+                .iter()
+                .all(|option| option.feature.is_some()),
+            "{support:?}"
+        );
         assert_eq!(support.leftovers, [host_veth("c2")]);
         assert_eq!(
             fastpath()

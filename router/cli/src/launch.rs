@@ -98,13 +98,19 @@ pub(super) fn check(
     config.forced_range = forced_range(context.config.as_deref());
     crate::setup::check_service_can_read(context.config.as_deref())?;
     let mut lines = vec!["the configuration is valid".to_owned()];
-    if let Err(error) = daemon::check(&config) {
-        match error.downcast::<ConfigError>() {
+    // Without the capability, the kernel refuses every trial.
+    let kernel = |()| match has_cap_net_admin() {
+        true => daemon::check_kernel(&config),
+        false => Ok(Vec::new()),
+    };
+    match daemon::check(&config).and_then(kernel) {
+        Ok(notes) => lines.extend(notes),
+        Err(error) => match error.downcast::<ConfigError>() {
             Ok(refusal) => return Err(refusal.into()),
             Err(error) => lines.push(format!(
                 "it was not checked against the state and the host: {error:#}"
             )),
-        }
+        },
     }
     context.show(weft_api::Response::Done(lines))
 }

@@ -11,7 +11,7 @@ use std::os::unix::fs::FileTypeExt as _;
 
 use ipnet::{IpNet, Ipv4Net};
 use weft_api::Host;
-use weft_fastpath::{Fastpath, Needs, Overlap};
+use weft_fastpath::{Fastpath, KernelOption, Needs, Overlap};
 
 use super::settings::{installation, next_state};
 use crate::config::{Config, ConfigError, Ipv6Addresses};
@@ -48,6 +48,24 @@ pub fn check(config: &Config) -> anyhow::Result<()> {
         Some(saved) => Ok(check_ring_is_kept(config, saved.range)?),
         None => Ok(()),
     }
+}
+
+/// Tries the kernel's options, and returns a line for each that only a feature lacks. A router does
+/// not wait for this at its start, but reports what fails.
+///
+/// # Errors
+/// As [`check`].
+pub fn check_kernel(config: &Config) -> anyhow::Result<Vec<String>> {
+    let missing = super::runtime()?.block_on(async {
+        let fastpath = Fastpath::new(config.bridge.as_str().parse()?)?;
+        anyhow::Ok(fastpath.inspector().missing_options().await?)
+    })?;
+    let problems = Vec::from_iter(missing.iter().filter_map(KernelOption::problem));
+    let Some(first) = problems.first() else {
+        return Ok(missing.iter().map(KernelOption::absence).collect());
+    };
+    let messages = Vec::from_iter(problems.iter().map(|problem| &*problem.message));
+    Err(ConfigError(format!("{}: {}", messages.join("; "), first.remedy)).into())
 }
 
 /// Rejects a range that does not contain the `saved` one, unless `former-range` confirms the

@@ -1,19 +1,15 @@
-//! Detects which link types the kernel supports, and the MTU that containers can use.
-//!
-//! To test a link type, the inspector requests a link with an invalid name. The kernel returns
-//! `EOPNOTSUPP` for an unknown type and `EINVAL` for a known one, and creates nothing in either
-//! case. (It does load the module, as it would for the first real request.)
+//! Detects what the kernel lacks, and the MTU that containers can use.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use netlink_packet_route::link::{InfoData, InfoKind, InfoVeth, LinkAttribute};
+use netlink_packet_route::link::LinkAttribute;
 use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteMetric, RouteType};
-use rtnetlink::{LinkMessageBuilder, LinkUnspec};
 
+use super::trial;
 use crate::error::Error;
-use crate::host::support::Support;
-use crate::io::netlink::{Kernel, all, ask};
+use crate::host::support::{KERNEL_OPTIONS, KernelOption, Support};
+use crate::io::netlink::{Kernel, all};
 use crate::io::routes;
 use crate::link::Owner;
 use crate::link::desired::Desired;
@@ -24,9 +20,6 @@ use crate::uplink::Underlay;
 /// The standard Ethernet MTU in bytes, used when no route provides an MTU.
 const ETHERNET_MTU: u32 = 1500;
 
-/// An invalid interface name, used to test for a link type without creating a link.
-const INVALID_NAME: &str = ".";
-
 /// Runs read-only queries about the capabilities of this host.
 pub struct Inspector<'a> {
     pub(crate) bridge: &'a BridgeName,
@@ -34,7 +27,7 @@ pub struct Inspector<'a> {
 }
 
 impl Inspector<'_> {
-    /// Detects the supported link types, and lists Weft interfaces that are not in `desired` as
+    /// Detects the missing kernel options, and lists Weft interfaces that are not in `desired` as
     /// leftovers. If `desired` is `None`, all Weft interfaces are leftovers.
     ///
     /// # Errors
@@ -47,14 +40,26 @@ impl Inspector<'_> {
             .map(|(name, _)| name)
             .collect();
         Ok(Support {
-            bridge: self.supports(InfoKind::Bridge).await?,
-            veth: self.supports(InfoKind::Veth).await?,
-            vxlan: self.supports(InfoKind::Vxlan).await?,
+            missing: self.missing_options().await?,
             leftovers: observe::links(self.kernel, self.bridge)
                 .await?
                 .actual
                 .leftovers(self.bridge, &wanted),
         })
+    }
+
+    /// Tries each kernel option, and returns those that are missing.
+    ///
+    /// # Errors
+    /// Fails without `CAP_NET_ADMIN`, or if a netlink request times out.
+    pub async fn missing_options(&self) -> Result<Vec<KernelOption>, Error> {
+        let mut missing = Vec::new();
+        for option in KERNEL_OPTIONS {
+            if !trial::passes(self.kernel, option.trial).await? {
+                missing.push(option);
+            }
+        }
+        Ok(missing)
     }
 
     /// Returns the MTU in bytes that each link has inside its container. The router can read this
@@ -95,24 +100,6 @@ impl Inspector<'_> {
             // The link or its namespace has gone since the dump.
             Err(error) if error.is(&[libc::ENODEV, libc::EINVAL]) => Ok(None),
             found => Ok(found?.first().and_then(mtu_of)),
-        }
-    }
-
-    /// Whether the kernel supports a link type.
-    async fn supports(&self, kind: InfoKind) -> Result<bool, Error> {
-        let name = kind.to_string();
-        let mut request =
-            LinkMessageBuilder::<LinkUnspec>::new_with_info_kind(kind.clone()).name(INVALID_NAME);
-        if kind == InfoKind::Veth {
-            let peer = LinkUnspec::new_with_name(INVALID_NAME).build();
-            request = request.set_info_data(InfoData::Veth(vec![InfoVeth::Peer(peer)]));
-        }
-        let request = self.kernel.handle.link().add(request.build()).execute();
-        match ask(&name, "test kernel support for", request).await {
-            Err(error) if error.is(&[libc::EOPNOTSUPP]) => Ok(false),
-            Err(error) if error.is(&[libc::EINVAL]) => Ok(true),
-            Err(error) => Err(error),
-            Ok(()) => Ok(true),
         }
     }
 

@@ -118,32 +118,18 @@ async fn largest_mtu(
     inspector.container_mtu(peers).await
 }
 
-/// Reports whether the kernel supports each device type, and whether unused interfaces are left
-/// over.
+/// Reports the options that the kernel lacks, and whether unused interfaces are left over.
 fn support_lines(support: &Support) -> Vec<Finding> {
-    let mut lines = Vec::new();
-    let modules = [
-        ("bridge", support.bridge),
-        ("veth", support.veth),
-        ("vxlan", support.vxlan),
-    ];
-    for (module, is_supported) in modules {
-        lines.push(if is_supported {
-            Finding::passed("kernel", format!("{module} devices are supported"))
-        } else if module == "vxlan" {
-            // A router that may use fastpath has a problem of its own for that.
-            Finding::skipped(
-                "kernel",
-                "vxlan devices are not supported; only fastpath needs them",
-            )
-        } else {
-            // The kernel loads these modules on demand, so `modprobe` alone would fail too.
-            let remedy = format!(
-                "install and allow the module {module}; after an upgrade of the kernel, reboot"
-            );
-            let text = format!("{module} devices are not supported");
-            Problem::error(Code::ModuleMissing, module, text, remedy).into()
-        });
+    let missing = support.missing.iter().map(|option| match option.problem() {
+        Some(problem) => problem.into(),
+        None => Finding::skipped("kernel", option.absence()),
+    });
+    let mut lines = Vec::from_iter(missing);
+    if lines.is_empty() {
+        lines.push(Finding::passed(
+            "kernel",
+            "it has every option that Weft uses",
+        ));
     }
     if support.leftovers.is_empty() {
         lines.push(Finding::passed(
@@ -171,26 +157,16 @@ mod tests {
 
     #[test]
     fn only_a_module_that_every_container_needs_is_a_problem() {
-        let all = Support {
-            bridge: true,
-            veth: true,
-            vxlan: true,
-            leftovers: Vec::new(),
-        };
-        assert!(
-            support_lines(&all)
-                .iter()
-                .all(|line| line.problem().is_none())
-        );
-        let without_veth = support_lines(&Support {
-            veth: false,
-            ..all.clone()
-        });
-        assert!(assert_problem(without_veth, Code::ModuleMissing).is_error());
-        let without_vxlan = support_lines(&Support {
-            vxlan: false,
-            ..all
-        });
-        assert!(without_vxlan.iter().all(|line| line.problem().is_none()));
+        for option in weft_fastpath::KERNEL_OPTIONS {
+            let lines = support_lines(&Support {
+                missing: vec![option],
+                leftovers: Vec::new(),
+            });
+            if option.feature.is_none() {
+                assert!(assert_problem(lines, Code::ModuleMissing).is_error());
+            } else {
+                assert!(lines.iter().all(|line| line.problem().is_none()));
+            }
+        }
     }
 }
