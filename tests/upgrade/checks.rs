@@ -159,14 +159,13 @@ pub(crate) fn wait_inventory(cluster: &Cluster<'_>, before: &[Value]) -> Result<
 }
 
 /// Returns the families and names of each host's nftables tables, and its `unreachable` routes.
-/// The latch's tables must outlast a rollback, because its tc filters do.
 pub(crate) fn tables(cluster: &Cluster<'_>) -> Result<Vec<BTreeSet<String>>> {
     let of_host = |host: &Host| {
         let filters = host.netns().filters()?;
         let routes = host.netns().ip("route show table all type unreachable")?;
         Ok(filters
             .lines()
-            .filter(|line| line.starts_with("table ") && !line.contains(" weft_latch-"))
+            .filter(|line| line.starts_with("table "))
             .chain(routes.lines())
             .map(str::to_owned)
             .collect())

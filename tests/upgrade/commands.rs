@@ -86,7 +86,7 @@ fn every_documented_command_line_and_every_flag_is_still_accepted() -> Result<()
 #[test]
 fn the_guides_of_the_baseline_work_with_this_build_and_print_what_they_show() -> Result<()> {
     let guides: [&[(&str, &str)]; 2] = [
-        &[("docs/getting-started.md", "# Getting started")],
+        &[("docs/installation.md", "## Set up a cluster")],
         &[
             ("README.md", "### Linux hosts"),
             ("docs/hosts.md", "## Promote or demote a host"),

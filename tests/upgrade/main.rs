@@ -11,9 +11,9 @@
 //! After each step, everything must still work (`checks.rs`), and every host must take changes
 //! (`changes.rs`).
 //!
-//! `stored.rs` has everything else that a user can store, `runtimes.rs` the containers of Docker
-//! and Podman, and `commands.rs` the baseline's documented commands. `tests/package/units.sh`
-//! upgrades its package and its units.
+//! `stored.rs` has everything else that a user can store, `observations.rs` Docker's containers,
+//! `runtimes.rs` the others, and `commands.rs` the baseline's documented commands.
+//! `tests/package/units.sh` upgrades its package and its units.
 //!
 //! `WEFT_BASELINE_BIN` is the directory of the baseline's binaries. `make e2e-upgrade` builds them
 //! and sets it.
@@ -23,6 +23,7 @@ mod changes;
 mod checks;
 mod cluster;
 mod commands;
+mod observations;
 mod runtimes;
 mod stored;
 mod traffic;
