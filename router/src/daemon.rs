@@ -45,6 +45,7 @@ use weft_gossip::io::{Transport, TransportEvent};
 
 use crate::api::CallId;
 use crate::api::io::server::{Callers, IncomingCall};
+use crate::api::io::socket::SocketFile;
 use crate::config::{Config, InterfaceName, KernelConfig};
 use crate::containers::io::detached::Detached;
 use crate::containers::io::snooper::Snooper;
@@ -204,6 +205,7 @@ struct Daemon {
     snooper: Snooper,
     /// The DNS server for container names; `None` with `--no-dns`.
     name_server: Option<NameServer>,
+    _dns_socket: Option<SocketFile>,
     /// Ticks every [`HOUSEKEEPING_INTERVAL`].
     housekeeping: Interval,
     /// The container MTU that the data plane has.
@@ -266,6 +268,7 @@ impl Daemon {
 
         let store = Writer::spawn(store).context("cannot start the state writer thread")?;
         let name_server = name_server(&config).context("cannot start the DNS server")?;
+        let (name_server, _dns_socket) = name_server.unzip();
         let firewalls = FirewallWatch::spawn(&config, &desired)
             .context("cannot start monitoring the host's other firewalls")?;
         firewalld::keep_trusted(config.bridge.to_string()).context("cannot watch firewalld")?;
@@ -294,6 +297,7 @@ impl Daemon {
             lan: VipSockets::default(),
             snooper: Snooper::default(),
             name_server,
+            _dns_socket,
             housekeeping,
             calls,
             signals,

@@ -64,7 +64,6 @@ use weft_policy::{
 use crate::config::Settings;
 use crate::containers::Containers;
 use crate::containers::attachments::Attachment;
-use crate::containers::docker::DockerPlugin;
 use crate::containers::index::{Difference, Listed, NameIndex};
 use crate::peers::network::Network;
 use applied::{AppliedPolicies, Fallbacks};
@@ -168,7 +167,6 @@ pub(crate) struct Workloads<'a> {
     ranges: Vec<IpNet>,
     /// Whether a Docker container is attached, or is being attached.
     has_docker: bool,
-    docker: &'a DockerPlugin,
     /// The containers' non-Weft interfaces.
     others: &'a SecondaryInterfaces,
 }
@@ -177,7 +175,6 @@ impl<'a> Workloads<'a> {
     pub(crate) fn new(
         containers: &Containers,
         names: &'a NameIndex,
-        docker: &'a DockerPlugin,
         others: &'a SecondaryInterfaces,
         settings: &Settings,
     ) -> Self {
@@ -207,7 +204,6 @@ impl<'a> Workloads<'a> {
             has_docker: containers.iter().any(Attachment::is_docker),
             here: containers.connected().map(local).collect(),
             names,
-            docker,
             others,
             ranges: settings
                 .with_ipv6(settings.range.as_slice())
@@ -741,9 +737,7 @@ impl PolicyEngine {
 
         // Collect the results that the CLI and `weft doctor` report.
         let restricted_dns = docker::restricted_dns(&workloads.here, &policies, &members);
-        let mut gaps = others::gaps(&workloads.here, &enforcement, workloads.others);
-        let bypassing_dns = &restricted_dns & &workloads.docker.with_host_resolver();
-        gaps.extend(docker::resolver_gaps(&workloads.here, &bypassing_dns));
+        let gaps = others::gaps(&workloads.here, &enforcement, workloads.others);
         let restricts_egress = members.values().any(|member| {
             !policies
                 .about(&member.endpoints, Direction::Egress)

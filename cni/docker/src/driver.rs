@@ -55,15 +55,6 @@ pub(crate) const ON_LINK_ROUTES: [Ipv4Net; 3] = [
     Ipv4Net::new_assert(DNS_ADDRESS, 32),
 ];
 
-/// What Docker reveals of a container while it joins a network.
-pub(crate) struct Joining {
-    pub(crate) network: Network,
-    /// Whether the container is being connected, and not started.
-    pub(crate) is_running: bool,
-    /// Whether it also has a network that is not Weft's.
-    pub(crate) has_other_driver: bool,
-}
-
 /// A response to Docker, or an error message that Docker shows to the user.
 type Answer = Result<Value, String>;
 
@@ -84,8 +75,8 @@ pub(crate) trait System {
     /// Returns those of these containers that Docker is starting.
     fn starting(&self, stopped: Vec<StoppedContainer>) -> Vec<StoppedContainer>;
 
-    /// Asks Docker about an endpoint; `None` if it does not answer.
-    fn joining(&self, network: &str, endpoint: &str) -> Option<Joining>;
+    /// Asks Docker about a network; `None` if it does not answer.
+    fn network(&self, id: &str) -> Option<Network>;
 
     /// Whether Docker has given a sandbox an interface in the subnet of `address`; `None` if the
     /// sandbox does not exist yet.

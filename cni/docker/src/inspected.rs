@@ -1,19 +1,19 @@
 //! Derives from Docker's description of a running container what the router must know of it, and
-//! who answers its DNS queries.
+//! what its sandbox needs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Instant;
 
 use weft_api::{
-    Attachment, DNS_ADDRESS, DockerHeartbeat, Health, Registration, Request, RuntimeNames,
-    best_name_first,
+    Attachment, DockerHeartbeat, Health, Registration, Request, RuntimeNames, best_name_first,
 };
 
+use crate::dns::Resolver;
 use crate::driver::short;
 use crate::members::{Container, Neighbours};
 use crate::networks::Networks;
-use crate::sandboxes::{Link, Resolver, Setup};
+use crate::sandboxes::{Link, Setup};
 
 /// A container that Docker has described.
 pub(crate) struct Inspected {
@@ -37,18 +37,6 @@ struct Endpoint {
     registration: Registration,
 }
 
-/// What Docker and the router offer for DNS on this host.
-pub(crate) struct HostDns {
-    /// The servers of the containers without `--dns`.
-    pub(crate) default_servers: Vec<String>,
-    /// Whether the router has a DNS server.
-    pub(crate) has_server: bool,
-    /// Whether Docker forwards the queries of internal containers (moby issue 47822).
-    pub(crate) forwards_internal: bool,
-    /// Whether the plugin can redirect queries before a container starts.
-    pub(crate) redirects_in_time: bool,
-}
-
 /// A running container's network namespace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Sandbox {
@@ -57,26 +45,18 @@ pub(crate) struct Sandbox {
     /// Where the namespace may be found.
     pub(crate) paths: [PathBuf; 2],
     pub(crate) links: Vec<Link>,
-    /// Whether the router's DNS server is among the container's own.
-    pub(crate) lists_router: bool,
-    /// Whether the router can answer all that Docker's resolver would.
-    prefers_router: bool,
-    /// Whether it has no DNS server of its own, so that Docker would forward from the host.
-    asks_host: bool,
+    /// With its restrictions yet to be filled in.
+    pub(crate) resolver: Resolver,
     is_internal: bool,
 }
 
 impl Sandbox {
     /// Returns the desired state. `restricted` has the ids of the attachments whose queries a
-    /// policy restricts. While the router is down, Docker's resolver at least knows the local
-    /// containers and external names.
-    pub(crate) fn setup(&self, restricted: &BTreeSet<String>, router_is_up: bool) -> Setup {
-        let resolver = if self.asks_host && (self.is_internal || restricted.contains(&self.id)) {
-            Resolver::OnlyRouter
-        } else if self.prefers_router && router_is_up {
-            Resolver::Router
-        } else {
-            Resolver::Docker
+    /// policy restricts.
+    pub(crate) fn setup(&self, restricted: &BTreeSet<String>) -> Setup {
+        let resolver = Resolver {
+            is_restricted: Some(self.is_internal || restricted.contains(&self.id)),
+            ..self.resolver.clone()
         };
         // Docker has configured a container's only interface, or the plugin did while it had more.
         let links = Some(&self.links).filter(|links| links.len() > 1);
@@ -233,49 +213,32 @@ impl Inspected {
     pub(crate) fn report(
         &self,
         neighbours: &Neighbours<'_>,
-        dns: &HostDns,
+        has_dns: bool,
         heartbeat: &mut DockerHeartbeat,
     ) -> Option<Sandbox> {
         let first = self.endpoints.first()?;
-        let servers = self.container.dns_servers(&dns.default_servers);
-        let is_router = |server: &String| server.parse() == Ok(DNS_ADDRESS);
         let attachments = self.endpoints.iter().map(|one| &one.attachment);
+        let links = Vec::from_iter(attachments.map(Link::of));
+        let resolver = Resolver {
+            is_enabled: has_dns,
+            addresses: Resolver::addresses_of(&links),
+            has_servers: self.container.has_dns_servers(),
+            link_aliases: self.container.link_aliases(neighbours),
+            is_restricted: None,
+        };
         let sandbox = Sandbox {
             id: first.attachment.id.clone(),
             paths: self.container.netns_paths(),
-            links: attachments.map(Link::of).collect(),
-            lists_router: servers.iter().any(is_router),
-            prefers_router: dns.has_server
-                && servers.iter().all(is_router)
-                && !self.container.needs_dockers_names(neighbours),
-            asks_host: servers.is_empty(),
+            links,
+            resolver,
             is_internal: first.registration.is_internal,
         };
-        self.report_dns(&sandbox, dns, heartbeat);
         self.report_options(neighbours, heartbeat);
         let ports = self.container.published_ports();
         if !ports.is_empty() {
             heartbeat.ports.insert(sandbox.id.clone(), ports);
         }
         Some(sandbox)
-    }
-
-    fn report_dns(&self, sandbox: &Sandbox, dns: &HostDns, heartbeat: &mut DockerHeartbeat) {
-        let is_redirected = sandbox.prefers_router || (sandbox.asks_host && sandbox.is_internal);
-        if is_redirected {
-            let ids = self.endpoints.iter().map(|one| one.attachment.id.clone());
-            heartbeat.redirected.extend(ids);
-        } else if !sandbox.lists_router {
-            heartbeat.without_dns.insert(sandbox.id.clone());
-        } else if sandbox.is_internal && !dns.forwards_internal {
-            let networks = self.endpoints.iter().map(|one| &one.registration.network);
-            heartbeat
-                .without_forwarding
-                .extend(networks.flatten().cloned());
-        }
-        if sandbox.asks_host && !(sandbox.prefers_router && dns.redirects_in_time) {
-            heartbeat.with_host_resolver.insert(sandbox.id.clone());
-        }
     }
 
     fn report_options(&self, neighbours: &Neighbours<'_>, heartbeat: &mut DockerHeartbeat) {

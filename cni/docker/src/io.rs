@@ -9,3 +9,5 @@ pub(crate) mod reconcile;
 mod resolver;
 mod sandbox;
 pub(crate) mod server;
+#[expect(unsafe_code, reason = "a resource limit")]
+pub(crate) mod sys;

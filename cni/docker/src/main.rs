@@ -3,7 +3,7 @@
 //! ```text
 //!            /run/docker/plugins/weft.sock
 //!  dockerd ──► driver ──► router: allocate an address; create a veth pair; isolate it
-//!     │           └─────► container: further interfaces; DNS queries go to the router
+//!     │           └─────► container: further interfaces; a stub resolver
 //!     │
 //!     └─ Docker API ──► reconcile ──► router: register names, networks and health; remove
 //!                                             stale attachments; heartbeats
@@ -13,6 +13,7 @@
 //! an ID and a MAC address, and the router stores both in the attachment. Later requests look up
 //! the attachment by that ID or MAC address, even after a restart.
 
+mod dns;
 mod driver;
 mod health;
 mod inspected;
@@ -65,6 +66,7 @@ fn main() -> ExitCode {
 }
 
 fn run(args: Args) -> Result<()> {
+    io::sys::raise_file_limit();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
@@ -78,7 +80,7 @@ async fn serve(args: Args) -> Result<()> {
     let mut terminated = signal(SignalKind::terminate())?;
     let mut interrupted = signal(SignalKind::interrupt())?;
     let docker = Docker::new(args.docker);
-    let host = Host::new(args.socket, docker.clone());
+    let host = Host::new(args.socket, docker.clone())?;
     let server = Server::bind(&args.plugin)?;
     tracing::info!(socket = %args.plugin.display(), "listening for Docker requests");
 
@@ -90,11 +92,13 @@ async fn serve(args: Args) -> Result<()> {
         .to_string_lossy()
         .into_owned();
     let (findings, latest) = watch::channel(Findings::default());
-    tokio::select! {
+    let result = tokio::select! {
         result = server.serve(host.clone()) => result,
         () = Reconciler::new(docker, host.clone(), driver, findings).run() => Ok(()),
         () = send_heartbeats(&host, latest) => Ok(()),
         _ = terminated.recv() => Ok(()),
         _ = interrupted.recv() => Ok(()),
-    }
+    };
+    host.resolvers.retain(|_| false);
+    result
 }

@@ -312,10 +312,9 @@ impl Container {
             .any(|server| server.parse() == Ok(DNS_ADDRESS))
     }
 
-    /// Returns the DNS servers with which the container was started, or else `defaults`.
-    pub(crate) fn dns_servers<'a>(&'a self, defaults: &'a [String]) -> &'a [String] {
-        let own = self.host_config.dns.as_deref();
-        own.filter(|own| !own.is_empty()).unwrap_or(defaults)
+    /// Whether the container was started with `--dns`.
+    pub(crate) fn has_dns_servers(&self) -> bool {
+        self.host_config.dns.iter().flatten().next().is_some()
     }
 
     /// Whether the container is only on networks with these names.

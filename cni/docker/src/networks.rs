@@ -33,8 +33,6 @@ pub(crate) struct Network {
 
 #[derive(Debug, Deserialize)]
 struct Connected {
-    #[serde(rename = "Name", default)]
-    name: String,
     #[serde(rename = "EndpointID")]
     endpoint: String,
 }
@@ -98,12 +96,6 @@ impl Network {
                 &pool.ip_range
             }
         })
-    }
-
-    /// Returns the name of the container that has this endpoint, even before it has joined.
-    pub(crate) fn container_name(&self, endpoint: &str) -> Option<&str> {
-        let mut all = self.containers.iter().flat_map(BTreeMap::values);
-        Some(&all.find(|one| one.endpoint == endpoint)?.name)
     }
 
     /// Returns the network's part of [`Members`](crate::members::Members). Docker lists an endpoint

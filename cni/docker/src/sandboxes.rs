@@ -1,7 +1,7 @@
 //! What the plugin sets up in a container's network namespace, which Docker calls its *sandbox*.
 //!
 //! Docker refuses a second interface in one subnet, so it configures only a container's first Weft
-//! interface. The plugin configures the *further* ones, and sends DNS queries to the router.
+//! interface. The plugin configures the *further* ones, and adds a stub resolver.
 //!
 //! Both must be ready when the container starts, but Docker describes a container only afterwards.
 //! So [`Sandboxes`] collects what its requests reveal, until `reconcile` takes over.
@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use ipnet::IpNet;
 use weft_api::{Attachment, DOCKER_NETNS};
 
+use crate::dns::Resolver;
 use crate::driver::attachment_id;
 
 /// A container's interface on one Weft network.
@@ -42,15 +43,6 @@ impl Link {
     }
 }
 
-/// Who answers the DNS queries that a container sends to Docker's resolver.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Resolver {
-    Docker,
-    Router,
-    /// The router, and Docker's resolver is out of reach also on its real ports.
-    OnlyRouter,
-}
-
 /// The desired state of a sandbox.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Setup {
@@ -76,8 +68,8 @@ pub(crate) struct Joined {
     /// The path of the sandbox.
     pub(crate) sandbox: String,
     pub(crate) is_further: bool,
-    /// Whether nothing is known that speaks against redirecting the container's DNS queries.
-    pub(crate) may_redirect: bool,
+    /// Whether the router has a DNS server.
+    pub(crate) has_dns: bool,
 }
 
 /// The new endpoints, by their short IDs.
@@ -93,6 +85,10 @@ impl Sandboxes {
         self.0.remove(endpoint)
     }
 
+    pub(crate) fn has(&self, endpoint: &str) -> bool {
+        self.0.contains_key(endpoint)
+    }
+
     /// Whether the attachment with this id is new, and carries its container's own connections.
     pub(crate) fn is_first(&self, id: &str) -> bool {
         self.0.values().any(|endpoint| {
@@ -106,25 +102,23 @@ impl Sandboxes {
     pub(crate) fn setup(&self, sandbox: &str) -> Option<Setup> {
         let members = self.0.values().filter_map(|endpoint| {
             let joined = endpoint.joined.as_ref()?;
-            (joined.sandbox == sandbox).then_some((&endpoint.link, joined))
+            (joined.sandbox == sandbox).then_some((endpoint, joined))
         });
         let members = Vec::from_iter(members);
         if members.is_empty() {
             return None;
         }
 
-        let in_favour = members.iter().filter(|(_, joined)| joined.may_redirect);
-        let resolver = match in_favour.count() {
-            0 => None,
-            // Policies may restrict the container, which is not known yet.
-            count if count == members.len() => Some(Resolver::OnlyRouter),
-            // An earlier endpoint may have had the queries redirected.
-            _ => Some(Resolver::Docker),
+        let resolver = Resolver {
+            is_enabled: members.iter().any(|(_, joined)| joined.has_dns),
+            addresses: Resolver::addresses_of(members.iter().map(|(one, _)| &one.link)),
+            has_servers: members.iter().any(|(one, _)| one.has_dns_servers),
+            ..Resolver::default()
         };
         let further = members.iter().filter(|(_, joined)| joined.is_further);
         Some(Setup {
-            links: further.map(|(link, _)| Link::clone(link)).collect(),
-            resolver,
+            links: further.map(|(one, _)| one.link.clone()).collect(),
+            resolver: Some(resolver),
         })
     }
 }

@@ -220,6 +220,22 @@ impl Connection {
         self.refresh()
     }
 
+    /// Writes the table anew in one transaction, with [`Ownership::Transient`] from the start.
+    ///
+    /// # Errors
+    /// The kernel rejects the transaction, which then changes nothing.
+    pub fn create_transient(&mut self, table: &Table) -> Result<(), Error> {
+        let create = TableChange::Create {
+            what: self.table_id.what,
+            table: table.clone(),
+            summary: String::new(),
+        };
+        let mut batch = Batch::new(&self.table_id);
+        batch.change(&create, FLAG_OWNER);
+        self.seen = None;
+        self.transact(batch)
+    }
+
     /// Removes the table; returns whether there was one.
     ///
     /// # Errors

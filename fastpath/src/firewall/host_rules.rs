@@ -8,8 +8,8 @@
 //!   `inet` supports it only since Linux 5.2.
 //! - `bridge weft-<bridge>` has the rules for local ports. Only this family sees frames of every
 //!   EtherType.
-//! - The host's FORWARD chain gets two tagged rules, the only ones that Weft adds to another
-//!   program's chain.
+//! - The host's FORWARD and INPUT chains get tagged rules, the only ones that Weft adds to another
+//!   program's chains.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -200,11 +200,14 @@ impl HostRules {
         Table::plan(Some(&table), found, secondary::WHAT, &summary)
     }
 
-    /// Whether the FORWARD chain of `backend` must accept the traffic of our bridge.
+    /// Whether the chain of `backend` must accept the traffic of our bridge.
     pub(crate) fn forwards(&self, backend: ForwardBackend) -> bool {
         match backend {
             ForwardBackend::Nftables | ForwardBackend::Legacy => self.forward,
             ForwardBackend::Nftables6 | ForwardBackend::Legacy6 => self.forward6,
+            ForwardBackend::NftablesInput | ForwardBackend::LegacyInput => self
+                .local_ports
+                .is_some_and(|ports| ports.name_server.is_some()),
         }
     }
 

@@ -501,8 +501,11 @@ impl Firewall {
         self.remove_unknown_tables(done);
         let report = self.forward.converge(&HostRules::default()).await;
         for change in report.changes {
-            done.removed
-                .push(format!("rule in the FORWARD chain of {}", change.backend()));
+            done.removed.push(format!(
+                "rule in the {} chain of {}",
+                change.backend().chain(),
+                change.backend()
+            ));
         }
         done.errors.extend(report.unmet);
     }

@@ -225,7 +225,7 @@ fn a_chain_that_drops_nothing_is_left_alone_and_none_is_made() {
         .block_on(|| async { fastpath().firewall.forward.chains().await })
         .unwrap();
     assert_eq!(
-        state.keys().copied().collect::<Vec<_>>(),
+        Vec::from_iter(state.into_keys().filter(|one| one.chain() == "FORWARD")),
         [ForwardBackend::Nftables, ForwardBackend::Legacy]
     );
     assert_eq!(

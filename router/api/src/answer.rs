@@ -85,8 +85,7 @@ pub enum Response {
     DockerHost(crate::DockerHost),
     /// Some of this host's attachments.
     Attachments(Vec<crate::Attachment>),
-    /// Those ids in a heartbeat's `with_host_resolver` and `redirected` whose DNS queries a policy
-    /// restricts. The Docker plugin keeps their queries from Docker, which would forward them.
+    /// The ids of the Docker attachments whose DNS queries a policy restricts.
     RestrictedDns(std::collections::BTreeSet<String>),
     /// See [`DockerHeartbeat::namespaces`](crate::DockerHeartbeat::namespaces).
     DockerNamespaces(std::collections::BTreeMap<String, Vec<std::path::PathBuf>>),

@@ -40,8 +40,12 @@ const EXTRA_TIMEOUT: Duration = Duration::from_secs(2);
 /// Derives the attach socket's path from the API socket's path: `weft.sock` becomes
 /// `weft-attach.sock`.
 pub fn attach_socket(socket: &Path) -> PathBuf {
+    socket_beside(socket, "-attach")
+}
+
+pub(crate) fn socket_beside(socket: &Path, suffix: &str) -> PathBuf {
     let mut name = socket.file_stem().unwrap_or_default().to_owned();
-    name.push("-attach");
+    name.push(suffix);
     if let Some(extension) = socket.extension() {
         name.push(".");
         name.push(extension);

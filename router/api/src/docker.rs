@@ -91,16 +91,8 @@ pub struct DockerHeartbeat {
     /// The Weft networks of this host, by their short IDs; `None` until Docker has listed them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub saved_networks: Option<BTreeMap<String, DockerNetwork>>,
-    /// The ids of the attachments whose containers do not query the router's DNS server.
+    /// The ids of the attachments whose containers the plugin could not give a stub resolver.
     pub without_dns: BTreeSet<String>,
-    /// The ids of the attachments whose containers query it instead of Docker's resolver.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub redirected: BTreeSet<String>,
-    /// The ids of the attachments whose containers were given no DNS server, so that Docker may
-    /// forward their queries from the host. The response is
-    /// [`Response::RestrictedDns`](crate::Response::RestrictedDns).
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub with_host_resolver: BTreeSet<String>,
     /// The names that Docker has accepted and DNS cannot serve, by the id of the attachment.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unusable_names: BTreeMap<String, BTreeSet<String>>,
@@ -127,9 +119,6 @@ pub struct DockerHeartbeat {
     /// The names of the Weft networks of this host.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub networks: BTreeSet<String>,
-    /// The names of the internal ones among them, if Docker may not forward their DNS queries.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub without_forwarding: BTreeSet<String>,
     /// The subnet of each Weft network, by its name. For a network without `--subnet`, Docker shows
     /// no real subnet, so this is its gateway address.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]

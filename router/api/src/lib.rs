@@ -8,6 +8,8 @@
 //!   [`Request`] in JSON and two file descriptors ([`Descriptors`]) is answered by a packet with an
 //!   [`Answer`] ([`Client::call_with`]).
 //!
+//! A third socket (`weft-dns.sock`) takes the DNS queries of Docker's containers ([`DnsQuestion`]).
+//!
 //! The crate needs no async runtime, because the CNI plugin that uses it runs only for
 //! milliseconds.
 //!
@@ -44,6 +46,7 @@ mod answer;
 mod client;
 mod cni;
 mod deadline;
+mod dns;
 mod docker;
 mod entries;
 mod error;
@@ -69,6 +72,7 @@ pub use cni::{
     CniAdd, CniAttached, CniLease, CniName, CniRoute, LOOPBACK_SIGNATURE, PendingOperation,
     PodName, install_error_file, pending_directory,
 };
+pub use dns::{DNS_FRAME_LIMIT, DnsQuestion, DnsVerdict, dns_socket};
 pub use docker::{
     DOCKER_NETNS, DockerAttach, DockerContainer, DockerHeartbeat, DockerHost, DockerNetwork,
     IgnoredOption, StoppedContainer,

@@ -3,8 +3,9 @@
 //!
 //! Both sockets are bound to the bridge (`SO_BINDTODEVICE`). They receive only traffic from the
 //! bridge, and the kernel treats every container as on-link, whether or not the host has an address
-//! in the container's subnet.
+//! in the container's subnet. Docker's containers ask through their plugin instead (`plugin.rs`).
 
+mod plugin;
 mod serve;
 mod upstream;
 
@@ -14,6 +15,7 @@ use std::ffi::OsString;
 use std::io;
 use std::net::{IpAddr, SocketAddrV4};
 use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::net::UnixListener;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::thread;
 use std::time::Duration;
@@ -103,12 +105,18 @@ pub struct NameServer {
 }
 
 impl NameServer {
-    /// Spawns the server for the containers on this bridge. It starts to listen after
-    /// [`Self::set_clients`]. At most `slots` queries wait for a resolver at a time.
+    /// Spawns the server for the containers on this bridge, and for `weft-docker` on the
+    /// non-blocking socket `plugin`. It starts to answer after [`Self::set_clients`]. At most
+    /// `slots` queries wait for a resolver at a time.
     ///
     /// # Errors
     /// Fails if the thread cannot be spawned.
-    pub fn spawn(bridge: String, zone: Zone, slots: usize) -> io::Result<Self> {
+    pub fn spawn(
+        bridge: String,
+        plugin: UnixListener,
+        zone: Zone,
+        slots: usize,
+    ) -> io::Result<Self> {
         let shared = Arc::new(Shared {
             slots,
             zone: RwLock::new(zone),
@@ -119,7 +127,7 @@ impl NameServer {
         let for_thread = Arc::clone(&shared);
         let serve = async move {
             tokio::select! {
-                () = run(&bridge, &for_thread, &report) => {}
+                () = run(&bridge, plugin, &for_thread, &report) => {}
                 _ = ended => {}
             }
         };
@@ -169,10 +177,25 @@ impl NameServer {
     }
 }
 
-/// Serves queries until the router stops. Reports whenever the server starts listening or fails to
-/// bind.
-async fn run(bridge: &str, shared: &Arc<Shared>, report: &mpsc::Sender<Event>) {
+/// Serves queries until the router stops.
+async fn run(
+    bridge: &str,
+    plugin: UnixListener,
+    shared: &Arc<Shared>,
+    report: &mpsc::Sender<Event>,
+) {
     shared.clients_set.notified().await;
+    match tokio::net::UnixListener::from_std(plugin) {
+        Ok(plugin) => tokio::select! {
+            () = serve_bridge(bridge, shared, report) => {}
+            () = plugin::serve(&plugin, shared) => {}
+        },
+        Err(error) => tracing::error!(%error, "cannot start the DNS server"),
+    }
+}
+
+/// Serves the bridge. Reports whenever the server starts listening there or fails to bind.
+async fn serve_bridge(bridge: &str, shared: &Arc<Shared>, report: &mpsc::Sender<Event>) {
     let mut last = None;
     loop {
         let sockets = Sockets::bind(bridge);

@@ -70,13 +70,8 @@ impl Scope<'_> {
     /// Looks up a lowercase name that lacks the domain.
     pub fn resolve<'d>(self, name: &str, directory: &'d impl Directory) -> Option<Vec<&'d Named>> {
         let Some(owner) = self.owner(name, directory) else {
-            // On a private network, a host is as much a stranger as any container outside it.
-            let is_meant = |found: &Vec<&Named>| {
-                self.reach != Reach::Private || !found.iter().any(|holder| holder.is_host)
-            };
             return self
                 .short(name, directory)
-                .filter(is_meant)
                 .or_else(|| self.with_network(name, directory));
         };
         // The whole name may also be an alias with a dot. `db.shop` then counts only for a

@@ -242,23 +242,18 @@ codes! {
     PublishedPortMissed = "published-port-missed" [doctor],
     /// Docker has accepted an option of a container that does not work on a Weft network.
     DockerOptionIgnored = "docker-option-ignored" [],
-    /// Docker containers keep Docker's resolver, and lack the router's DNS server. They do not
-    /// resolve the containers of other hosts.
+    /// `weft-docker` cannot set up DNS in a container, which therefore does not resolve the
+    /// containers of other hosts.
     DockerWithoutDns = "docker-without-dns" [],
-    /// A container on an internal Weft network keeps Docker's resolver, and Docker is too old to
-    /// forward its queries. It does not resolve the containers of other hosts.
-    DockerDnsLate = "docker-dns-late" [],
     /// Docker has accepted a name, alias or host name that is not a DNS name, so other hosts cannot
     /// resolve it.
     NameUnusable = "name-unusable" [],
-    /// The resolver of Docker or Podman answers before Weft's, with the wrong container or with
-    /// none.
+    /// An alias is the qualified name of another namespace, or Podman's resolver answers before
+    /// Weft's.
     NameShadowed = "name-shadowed" [],
     /// A container has looked up a name that ends in its own namespace, and that no container has.
     /// Weft does not forward such a name, even if it is a public one.
     NameWithheld = "name-withheld" [],
-    /// Several projects have a name, and Docker answers it with the one that runs on this host.
-    NamePartial = "name-partial" [doctor],
     /// A Docker container has a static address from which Weft also allocates, so it may not start
     /// after a reboot.
     StaticAddressUnprotected = "static-address-unprotected" [],

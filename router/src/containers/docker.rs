@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use ipnet::Ipv4Net;
 use weft_api::{
-    Code, DNS_ADDRESS, DockerHeartbeat, DockerHost, Finding, Host, Installation, Problem,
-    Registration, Remedy, Response,
+    Code, DockerHeartbeat, DockerHost, Finding, Host, Installation, Problem, Registration, Remedy,
+    Response,
 };
 
 use super::Containers;
@@ -112,20 +112,6 @@ impl DockerPlugin {
         last.has_networks.is_some().then_some(&last.ports)
     }
 
-    /// Returns the ids of the containers whose DNS queries Docker forwards from the host.
-    pub(crate) fn with_host_resolver(&self) -> BTreeSet<String> {
-        self.last
-            .as_ref()
-            .map(|last| last.with_host_resolver.clone())
-            .unwrap_or_default()
-    }
-
-    /// Whether the DNS queries of this attachment go to the router instead of Docker's resolver.
-    pub(super) fn redirects(&self, id: &str) -> bool {
-        let last = self.last.as_ref();
-        last.is_some_and(|last| last.redirected.contains(id))
-    }
-
     /// Returns the paths of each container's network namespace, by the id of its attachment.
     pub(crate) fn namespaces(&self) -> BTreeMap<String, Vec<PathBuf>> {
         self.last
@@ -182,13 +168,12 @@ impl DockerPlugin {
     }
 
     /// Reports the containers with options that do not work, with names that DNS cannot serve, or
-    /// with a static address that may be allocated, and the networks whose DNS queries fail.
+    /// with a static address that may be allocated.
     pub(crate) fn container_problems(&self, containers: &Containers) -> Vec<Problem> {
         let Some(last) = &self.last else {
             return Vec::new();
         };
         let mut problems = ignored_options(last, containers);
-        problems.extend(last.without_forwarding.iter().map(|name| late_dns(name)));
         problems.extend(
             containers
                 .iter()
@@ -204,7 +189,7 @@ impl DockerPlugin {
         problems
     }
 
-    /// Names the containers that do not use the router's DNS server.
+    /// Names the containers that have no stub resolver.
     pub(crate) fn without_dns(&self, containers: &Containers) -> Option<Problem> {
         let ids = &self.last.as_ref()?.without_dns;
         let names: BTreeSet<String> = containers
@@ -227,15 +212,12 @@ impl DockerPlugin {
             Code::DockerWithoutDns,
             names.join(", "),
             format!(
-                "{}{more} cannot resolve the names of containers on other hosts: a container keeps \
-                 Docker's resolver if it has a network of another driver, a link alias or its own \
-                 DNS server",
+                "{}{more} cannot resolve the names of containers on other hosts: weft-docker \
+                 cannot set up DNS in their network namespaces",
                 named.join(", ")
             ),
-            format!(
-                "recreate them with `--dns {DNS_ADDRESS}` (in a Compose file: \
-                 `dns: {DNS_ADDRESS}`) as their first DNS server"
-            ),
+            "let weft-docker see Docker's mounts: docker.service must have no mount namespace of \
+             its own; with WEFT_LOG=debug, its log says what has failed",
         ))
     }
 }
@@ -267,17 +249,6 @@ fn ignored_options(heartbeat: &DockerHeartbeat, containers: &Containers) -> Vec<
         }
     }
     problems
-}
-
-/// Reports an internal network with a container whose DNS queries Docker does not forward.
-fn late_dns(network: &str) -> Problem {
-    let message = format!(
-        "a container on the internal network {network} cannot resolve the names of other hosts' \
-         containers: it keeps Docker's resolver, which forwards none of its queries"
-    );
-    let remedy = "upgrade Docker to 26.1.3 or later; or remove the container's link aliases, its \
-                  other DNS servers, and its networks of other drivers";
-    Problem::warning(Code::DockerDnsLate, network, message, remedy)
 }
 
 /// Reports the names of a container that DNS cannot serve.

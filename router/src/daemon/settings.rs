@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::num::NonZero;
 
+use nix::sys::socket::SockType;
 use weft_api::Installation;
 use weft_dns::{NameServer, Zone};
 use weft_fastpath::nat::{HostPort, Protocol, Reserved};
@@ -13,6 +14,7 @@ use weft_sleeve::io::capture::CaptureMode;
 use weft_sleeve::io::dataplane;
 use weft_sleeve::suite::{Suite, Suites};
 
+use crate::api::io::socket::{SocketFile, bind_private};
 use crate::config::{Capture, Cipher, Config, ConfigError, KernelConfig};
 use crate::io::clock;
 use crate::node::NodeConfig;
@@ -53,13 +55,15 @@ pub(super) fn log_start(config: &Config, me: PeerName, incarnation: u64, psk: &P
 }
 
 /// Starts the DNS server, unless it is disabled.
-pub(super) fn name_server(config: &Config) -> std::io::Result<Option<NameServer>> {
+pub(super) fn name_server(config: &Config) -> anyhow::Result<Option<(NameServer, SocketFile)>> {
     if !config.dns {
         return Ok(None);
     }
+    let (plugin, file) = bind_private(&weft_api::dns_socket(&config.socket), SockType::Stream)?;
     let bridge = config.bridge.as_str().to_owned();
     let zone = Zone::new(config.ranges().collect());
-    NameServer::spawn(bridge, zone, config.dns_pending_limit.into()).map(Some)
+    let server = NameServer::spawn(bridge, plugin, zone, config.dns_pending_limit.into())?;
+    Ok(Some((server, file)))
 }
 
 /// Returns the ports that this router listens on.

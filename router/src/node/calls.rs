@@ -376,18 +376,11 @@ impl Calls<'_> {
     }
 
     fn note_docker_plugin(&mut self, heartbeat: &DockerHeartbeat) -> Success {
-        if self.local.docker.with_host_resolver() != heartbeat.with_host_resolver {
-            self.local.policies.containers_changed();
-        }
         self.local
             .docker
             .handle_heartbeat(heartbeat, &mut self.local.containers, self.now);
-
-        // The plugin redirects the queries of restricted containers that Docker would forward
-        // itself.
         let restricted = &self.local.policies.resolved().restricted_dns;
-        let to_redirect = &(&heartbeat.with_host_resolver | &heartbeat.redirected) & restricted;
-        Success::Now(Response::RestrictedDns(to_redirect))
+        Success::Now(Response::RestrictedDns(restricted.clone()))
     }
 
     fn detach_pod(&mut self, key: &LinkKey) -> Success {

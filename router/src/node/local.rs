@@ -379,13 +379,7 @@ impl LocalHost {
         time: &str,
         connections: Vec<(u8, SocketAddr, SocketAddr)>,
     ) {
-        let workloads = Workloads::new(
-            &self.containers,
-            &self.names,
-            &self.docker,
-            &self.others,
-            &self.settings,
-        );
+        let workloads = Workloads::new(&self.containers, &self.names, &self.others, &self.settings);
         for one in connections {
             self.denials.add(
                 one,
@@ -482,13 +476,7 @@ impl LocalHost {
         if policies_have_changed {
             self.policies.update(
                 &self.settings.kernel.bridge,
-                &Workloads::new(
-                    &self.containers,
-                    &self.names,
-                    &self.docker,
-                    &self.others,
-                    &self.settings,
-                ),
+                &Workloads::new(&self.containers, &self.names, &self.others, &self.settings),
             );
             self.containers
                 .set_closed(self.policies.resolved().closed_ports());
@@ -602,12 +590,6 @@ impl LocalHost {
     }
 
     pub(super) fn workloads(&self) -> Workloads<'_> {
-        Workloads::new(
-            &self.containers,
-            &self.names,
-            &self.docker,
-            &self.others,
-            &self.settings,
-        )
+        Workloads::new(&self.containers, &self.names, &self.others, &self.settings)
     }
 }

@@ -11,8 +11,7 @@ use ipnet::IpNet;
 use weft_fastpath::{Member, SecondaryInterfaces};
 use weft_policy::{Connection, Direction, Policies, Protocol};
 
-use super::others::{self, Gap, GapKind};
-use super::{LocalContainer, Workloads};
+use super::{LocalContainer, Workloads, others};
 
 const DNS_PORT: u16 = 53;
 
@@ -82,12 +81,4 @@ fn may_query_all(policies: &Policies, member: &Member, client: IpAddr) -> bool {
         port: Some((Protocol::Udp, DNS_PORT)),
     };
     query.evaluate(policies).is_ok() && blocks.all(|block| block.except.is_empty())
-}
-
-/// Returns a gap for each of the containers with these ids.
-pub(super) fn resolver_gaps(here: &[LocalContainer], ids: &BTreeSet<String>) -> Vec<Gap> {
-    here.iter()
-        .filter(|one| ids.contains(&one.id))
-        .map(|one| Gap::new(one, GapKind::HostResolver))
-        .collect()
 }

@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 
-use weft_api::DNS_ADDRESS;
 use weft_fastpath::{Enforcement, Member, SecondaryInterface, SecondaryInterfaces};
 
 use super::LocalContainer;
@@ -29,8 +28,6 @@ pub(super) enum GapKind {
     Interface(String),
     /// Docker's gateway bridge is open to new ports, because another program uses it too.
     SharedGateway,
-    /// Docker forwards the container's DNS queries from the host.
-    HostResolver,
 }
 
 impl Gap {
@@ -55,11 +52,6 @@ impl Gap {
                  outside Weft networks, on other hosts"
                     .to_owned()
             }
-            GapKind::HostResolver => {
-                format!(
-                    "recreate it with `--dns {DNS_ADDRESS}`, or `dns: {DNS_ADDRESS}` in Compose"
-                )
-            }
         }
     }
 }
@@ -71,10 +63,6 @@ impl fmt::Display for Gap {
             GapKind::SharedGateway => {
                 "docker_gwbridge in the moment after each start (Swarm or another container shares \
                  that bridge)"
-            }
-            GapKind::HostResolver => {
-                "the DNS queries that Docker forwards from the host, until weft-docker has \
-                 redirected them after each start"
             }
         };
         write!(

@@ -15,7 +15,7 @@ use weft_policy::{
     Connection, Denial, Direction, Endpoint, Group, Networks, PodIndex, Policies, describe,
 };
 
-use super::others::{Gap, GapKind};
+use super::others::Gap;
 use super::permits::Wait;
 use super::{Listed, LocalContainer, Workloads};
 use crate::peers::network::Network;
@@ -300,12 +300,10 @@ impl Resolved {
         } else {
             server
         };
-        let gap = self.gaps.iter().find(|gap| {
-            // Forwarded DNS queries bypass only egress rules.
-            let applies =
-                gap.kind != GapKind::HostResolver || denial.direction == Direction::Egress;
-            applies && gap.addresses.contains(&isolated)
-        });
+        let gap = self
+            .gaps
+            .iter()
+            .find(|gap| gap.addresses.contains(&isolated));
         let reason = match gap {
             Some(gap) => format!("only partly {denial}:\n{gap}"),
             None => denial.to_string(),

@@ -27,15 +27,9 @@ fn add(findings: &mut Vec<Finding>, more: impl IntoIterator<Item = impl Into<Fin
 }
 
 impl Overview<'_> {
-    /// Returns the health checks, and the warnings that `weft status` omits because they are often
-    /// harmless.
+    /// Returns the health checks.
     pub(crate) fn doctor(&self) -> Diagnosis {
-        let mut findings = self.health();
-        if self.answers_names() {
-            let ambiguous = docker_dns::ambiguous_answers(self.names, self.containers, self.docker);
-            add(&mut findings, ambiguous);
-        }
-        Diagnosis::new(findings, &self.settings.nickname)
+        Diagnosis::new(self.health(), &self.settings.nickname)
     }
 
     /// Checks the bridge, the addresses, the encryption, the attachments and the path to every
@@ -67,11 +61,7 @@ impl Overview<'_> {
         problems.extend(self.network.rotation_problem(self.now));
         problems.extend(self.network.membership_problems(self.now));
         problems.extend(self.unusable_addresses());
-        problems.extend(docker_dns::problems(
-            self.names,
-            self.containers,
-            self.docker,
-        ));
+        problems.extend(docker_dns::problems(self.names, self.containers));
         problems.extend(self.mismatches());
         problems.extend(self.containers.mtu_problems(self.network));
         problems.extend(self.network.shared_macs());

@@ -162,7 +162,7 @@ impl Overview<'_> {
 
     /// Returns the problems of this host that only a look at the cluster finds.
     fn costly_problems(&self) -> Vec<Problem> {
-        let mut problems = docker_dns::problems(self.names, self.containers, self.docker);
+        let mut problems = docker_dns::problems(self.names, self.containers);
         problems.extend(self.network.shared_macs());
         problems.extend(doctor::nickname_problem(self.network));
         problems.extend(entries::unreadable_cluster_entries(self.network));

@@ -102,7 +102,6 @@ fn pairs(overview: &Overview<'_>, from: &str, to: &str) -> Result<Vec<(IpAddr, I
     let workloads = Workloads::new(
         overview.containers,
         overview.names,
-        overview.docker,
         overview.others,
         overview.settings,
     );

@@ -2,6 +2,7 @@
 
 mod comparison;
 mod differential;
+mod names;
 mod networks;
 mod options;
 mod restarts;
@@ -15,7 +16,7 @@ use anyhow::{Context as _, Result, ensure};
 use weft_tests::docker::IMAGE;
 use weft_tests::host::leases;
 use weft_tests::host::mesh;
-use weft_tests::problems::{Code, find, wait_ended, wait_problem};
+use weft_tests::problems::{Code, wait_ended, wait_problem};
 use weft_tests::{Docker, Host, Netns, deadline, scenario};
 
 const SOON: Duration = Duration::from_secs(15);
@@ -221,8 +222,6 @@ fn containers_of_two_dockers_share_a_network_and_find_each_other_by_name() -> Re
         wait_pings(&dockers[1], "visitor", "web")?;
         wait_pings(&dockers[0], "shop-web-1", "visitor")?;
 
-        doctor_names_a_container_without_dns(&hosts[0], &dockers[0])?;
-
         run(&dockers[0], "brief", &[])?;
         let has_brief = |host: &Host| Ok(host.expect(&["status", "names"])?.contains("\n  brief "));
         deadline::until_true("the other host knows the container", SERVICES, || {
@@ -264,26 +263,6 @@ fn containers_of_two_dockers_share_a_network_and_find_each_other_by_name() -> Re
         }
         Ok(())
     })
-}
-
-fn doctor_names_a_container_without_dns(host: &Host, docker: &Docker) -> Result<()> {
-    docker.expect(&[
-        "run",
-        "-d",
-        "--name",
-        "plain",
-        "--network",
-        "mynet",
-        "--dns",
-        "127.0.0.1",
-        IMAGE,
-        "/bin/sleep",
-        "1000",
-    ])?;
-    let is_named = || Ok(find(host, Code::DockerWithoutDns)?.is_some());
-    deadline::until_true("doctor names the container", SERVICES, is_named)?;
-    ensure!(wait_problem(host, Code::DockerWithoutDns)?.subject == "plain");
-    docker.expect(&["rm", "-f", "plain"]).map(drop)
 }
 
 /// Waits until a name has exactly these addresses for a container.

@@ -193,7 +193,7 @@ fn iptables_is_named(program: &str) -> Result<()> {
         let input = ":INPUT DROP [0:0]\n\
              -A INPUT -m state --state ESTABLISHED -j ACCEPT\n\
              -A INPUT -p tcp --dport 6783 -j ACCEPT\n\
-             -A INPUT -p udp -m multiport --dports 123,6783:6784 -j ACCEPT\n\
+             -A INPUT -p udp -m multiport --dports 123,6781:6783 -j ACCEPT\n\
              -A INPUT -i lo -j ACCEPT";
         let forward =
             ":LAST - [0:0]\n-A FORWARD -j LAST\n-A LAST -i eth+ -j RETURN\n-A LAST -j REJECT";
@@ -293,15 +293,15 @@ fn rules_that_let_our_packets_pass_are_not_reported() -> Result<()> {
 }
 
 #[test]
-fn ufw_is_named_and_the_command_helps_for_good() -> Result<()> {
+fn containers_resolve_behind_ufw_which_is_named_for_the_rest() -> Result<()> {
     scenario(|fabric| {
         let site = Site::exposed(fabric)?;
         site.system
             .run("ufw allow 6783; ufw allow 6784; ufw --force enable")?;
-        site.loses("names")?;
-        site.follow_advice("chain INPUT", "ufw prepend allow in on weft")?;
-        site.system.run("ufw reload")?;
         site.wait_works()?;
+        site.system.run("ufw default reject && ufw reload")?;
+        site.wait_works()?;
+        site.system.run("ufw default deny")?;
         site.system.run("ufw delete allow 6784")?;
         site.follow_advice("chain INPUT", "ufw prepend allow in to any port 6784")?;
         site.system.run("ufw route deny from 10.0.0.0/8")?;

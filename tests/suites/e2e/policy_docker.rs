@@ -559,21 +559,10 @@ fn no_resolver_forwards_for_an_isolated_or_internal_container() -> Result<()> {
             );
             Ok(())
         };
-        // With a link alias, it keeps Docker's resolver until a policy restricts it.
         let jail = site.run("jail", "--network net --link other:alias")?;
         site.wait_named("jail")?;
         deadline::until_true("Docker forwards", SOON, || is_answered("jail"))?;
-        let names_gap =
-            || Ok(apply(fabric, &site.host, JAIL)?.contains("for jail on the DNS queries"));
-        deadline::until_true("apply names the gap", SOON, names_gap)?;
-        ensure!(wait_problem(&site.host, Code::PolicyBypassed)?.subject == "jail");
-        let tested = site
-            .host
-            .weft(&["policy", "test", "jail", "192.0.2.53", "53/udp"])?;
-        ensure!(
-            format!("{tested:?}").contains("on the DNS queries"),
-            "{tested:?}"
-        );
+        apply(fabric, &site.host, JAIL)?;
         stays_inside("jail")?;
         // The resolver's real port is no way around the redirection.
         let sockets = jail.run(|| Ok(std::fs::read_to_string("/proc/thread-self/net/udp")?))?;
@@ -605,9 +594,6 @@ fn no_resolver_forwards_for_an_isolated_or_internal_container() -> Result<()> {
         deadline::until_true("Docker answers for a link", SOON, || {
             Ok(ask("linked", "sql")?.contains("Address: 10."))
         })?;
-        if !site.docker.is_at_least(&[26, 1, 3])? {
-            ensure!(wait_problem(&site.host, Code::DockerDnsLate)?.subject == "back");
-        }
         site.docker("network connect bridge inner")?;
         deadline::until_true("an external network ends the restriction", SOON, || {
             is_answered("inner")

@@ -7,10 +7,11 @@ use weft_api::{
 };
 
 use super::{
-    ADDRESS_TIMEOUT_MS, Answer, COMMAND_TIMEOUT, Joining, ON_LINK_ROUTES, START_TIMEOUT, System,
+    ADDRESS_TIMEOUT_MS, Answer, COMMAND_TIMEOUT, ON_LINK_ROUTES, START_TIMEOUT, System,
     attachment_id, docker_host, message, netns, short, unexpected,
 };
 use crate::messages::{CreateEndpoint, Endpoint};
+use crate::networks::Network;
 use crate::sandboxes::{Joined, Link, NewEndpoint};
 
 const DNS_PORT: u16 = 53;
@@ -75,8 +76,8 @@ pub(super) fn join(request: &Endpoint, system: &impl System) -> Answer {
 
     let known = system.sandboxes().remove(short(&request.endpoint));
     let mut endpoint = known.map_or_else(|| recover(&request.endpoint, system), Ok)?;
-    let joining = system.joining(&request.network, &request.endpoint);
-    let network = network(&request.network, joining.as_ref(), &router);
+    let described = system.network(&request.network);
+    let network = network(&request.network, described.as_ref(), &router);
     isolate(&endpoint.link, network, system)?;
 
     // Before version 28, Docker creates the namespace of a starting container after all `Join`s.
@@ -86,14 +87,10 @@ pub(super) fn join(request: &Endpoint, system: &impl System) -> Answer {
     let is_first = system.sandboxes().setup(sandbox).is_none();
     let is_further = has_interface.unwrap_or(!is_first);
     let answer = interface(&endpoint.link, is_further);
-    // Any other container gets its resolver once Docker has described it.
-    let may_redirect = router.has_dns
-        && !endpoint.has_dns_servers
-        && joining.is_none_or(|joining| !joining.is_running && !joining.has_other_driver);
     endpoint.joined = Some(Joined {
         sandbox: sandbox.clone(),
         is_further,
-        may_redirect,
+        has_dns: router.has_dns,
     });
     system.sandboxes().insert(endpoint);
 
@@ -117,15 +114,15 @@ fn recover(endpoint: &str, system: &impl System) -> Result<NewEndpoint, String> 
     let found = found.ok_or("the router has lost the container's interface: start it again")?;
     Ok(NewEndpoint {
         link: Link::of(found),
-        has_dns_servers: true,
+        has_dns_servers: false,
         joined: None,
     })
 }
 
 /// Describes a network. One that neither Docker nor the router names counts as private, which keeps
 /// the container closed until `reconcile` knows better.
-fn network(id: &str, joining: Option<&Joining>, router: &DockerHost) -> DockerNetwork {
-    let described = joining.map(|joining| joining.network.record(router));
+fn network(id: &str, described: Option<&Network>, router: &DockerHost) -> DockerNetwork {
+    let described = described.map(|network| network.record(router));
     let known = described.or_else(|| router.networks.get(short(id)).cloned());
     known.unwrap_or_else(|| DockerNetwork {
         name: short(id).to_owned(),

@@ -6,7 +6,6 @@ use std::cell::RefCell;
 use weft_api::DockerNetwork;
 
 use super::*;
-use crate::sandboxes::Resolver;
 
 /// An endpoint's MAC address and ID, in Docker's format.
 const MAC: &str = "02:42:5d:17:0a:01";
@@ -23,7 +22,6 @@ struct Fake {
     connected: RefCell<Vec<(DockerAttach, String)>>,
     /// Docker's network, if it answers.
     network: Option<Value>,
-    has_other_driver: bool,
     pools: RefCell<PoolUse>,
     sandboxes: RefCell<Sandboxes>,
 }
@@ -41,7 +39,6 @@ impl Fake {
             asked: RefCell::default(),
             connected: RefCell::default(),
             network: None,
-            has_other_driver: false,
             pools: RefCell::default(),
             sandboxes: RefCell::default(),
         }
@@ -111,12 +108,8 @@ impl System for Fake {
         stopped
     }
 
-    fn joining(&self, _: &str, _: &str) -> Option<Joining> {
-        Some(Joining {
-            network: serde_json::from_value(self.network.clone()?).unwrap(),
-            is_running: false,
-            has_other_driver: self.has_other_driver,
-        })
+    fn network(&self, _: &str) -> Option<Network> {
+        Some(serde_json::from_value(self.network.clone()?).unwrap())
     }
 
     fn has_subnet_of(&self, _: &str, _: IpNet) -> Option<bool> {
@@ -338,22 +331,14 @@ fn docker_gets_only_the_first_interface_of_a_container() {
 }
 
 #[test]
-fn a_starting_container_keeps_dockers_resolver_if_it_may_need_it() {
-    let resolver = |fake: &Fake| fake.sandboxes().setup("web").unwrap().resolver;
+fn a_starting_container_has_its_own_dns_servers_if_any_of_its_endpoints_says_so() {
     let fake = Fake::new();
+    let resolver = || fake.sandboxes().setup("web").unwrap().resolver.unwrap();
     fake.join("internal", "web", Value::Null);
-    assert_eq!(resolver(&fake), Some(Resolver::OnlyRouter));
+    assert!(resolver().is_enabled && !resolver().has_servers);
     let servers = json!({"com.docker.network.endpoint.dnsservers": ["192.0.2.9"]});
     fake.join("front", "web", servers);
-    assert_eq!(resolver(&fake), Some(Resolver::Docker));
-
-    let fake = Fake {
-        network: Some(json!({"Id": "n1"})),
-        has_other_driver: true,
-        ..Fake::new()
-    };
-    fake.join("front", "web", Value::Null);
-    assert_eq!(resolver(&fake), None);
+    assert!(resolver().has_servers && resolver().addresses.len() == 2);
 }
 
 #[test]

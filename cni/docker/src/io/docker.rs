@@ -17,7 +17,6 @@ use tokio::time::{Instant, timeout};
 use weft_api::StoppedContainer;
 use weft_docker::Response;
 
-use crate::driver::Joining;
 use crate::listed::Listed;
 use crate::members::{Container, Image};
 use crate::networks::Network;
@@ -46,44 +45,6 @@ const EVENTS: [&str; 11] = [
     "kill",
     "die",
 ];
-
-/// Docker's configuration file, and the file with the ID of its process.
-const CONFIG: &str = "/etc/docker/daemon.json";
-const PID_FILE: &str = "/run/docker.pid";
-
-/// Returns the DNS servers that Docker gives to the containers without `--dns`. Its API does not
-/// say, so they come from its configuration file and its command line.
-pub(crate) fn default_dns() -> Vec<String> {
-    let text = std::fs::read(CONFIG).unwrap_or_default();
-    let config: serde_json::Value = serde_json::from_slice(&text).unwrap_or_default();
-    let mut servers: Vec<String> =
-        serde_json::from_value(config["dns"].clone()).unwrap_or_default();
-
-    let pid = std::fs::read_to_string(PID_FILE).unwrap_or_default();
-    let command = std::fs::read(format!("/proc/{}/cmdline", pid.trim())).unwrap_or_default();
-    let command = String::from_utf8_lossy(&command);
-    let words = Vec::from_iter(command.split(['\0', '=']));
-    let flags = words.windows(2).filter(|pair| pair[0] == "--dns");
-    servers.extend(flags.map(|pair| pair[1].to_owned()));
-    servers
-}
-
-/// Docker's version.
-#[derive(Clone)]
-pub(crate) struct Version(Vec<u32>);
-
-impl Version {
-    /// Whether Docker is known to forward the DNS queries of internal containers to their servers.
-    /// Distributions have backported the cause of moby issue 47822.
-    pub(crate) fn forwards_internal_queries(&self) -> bool {
-        self.0.iter().ge(&[26, 1, 3])
-    }
-
-    /// Whether a starting container has its network namespace when Docker calls `Join`.
-    pub(crate) fn has_sandbox_at_join(&self) -> bool {
-        self.0.iter().ge(&[28])
-    }
-}
 
 /// A client for Docker's unix socket. Every request opens its own connection.
 #[derive(Clone, Debug)]
@@ -174,6 +135,10 @@ impl Docker {
         }
     }
 
+    pub(crate) fn is_serving(&self) -> bool {
+        self.is_serving.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn set_serving(&self, is_serving: bool) {
         self.is_serving.store(is_serving, Ordering::Relaxed);
     }
@@ -202,42 +167,6 @@ impl Docker {
     /// Returns a network with its containers; `None` if it has been removed.
     pub(crate) async fn network(&self, id: &str) -> Result<Option<Network>> {
         self.find(&format!("/networks/{id}")).await
-    }
-
-    pub(crate) async fn version(&self) -> Result<Version> {
-        let answer: serde_json::Value = self.read("/version").await?;
-        let parts = answer["Version"].as_str().unwrap_or_default();
-        let parts = parts.split(['.', '+', '-']);
-        Ok(Version(parts.map_while(|part| part.parse().ok()).collect()))
-    }
-
-    /// Describes an endpoint's network and container, as far as Docker does while that container is
-    /// locked; `None` if Docker does not answer.
-    pub(crate) async fn joining(&self, network: &str, endpoint: &str) -> Option<Joining> {
-        if !self.is_serving.load(Ordering::Relaxed) {
-            return None;
-        }
-        let network = self.network(network).await.ok()??;
-        let name = network.container_name(endpoint)?;
-        // The filter is `{"name":["^/NAME$"]}`, URL-encoded. A name needs no escaping.
-        let filter = format!("%7B%22name%22%3A%5B%22%5E%2F{name}%24%22%5D%7D");
-        let path = format!("/containers/json?all=1&filters={filter}");
-        let listed: Vec<Listed> = self.read(&path).await.unwrap_or_default();
-        let container = listed.into_iter().find(|one| one.name() == Some(name));
-
-        let mut has_other_driver = false;
-        for other in container.iter().flat_map(Listed::network_names) {
-            if *other != network.name
-                && let Ok(Some(other)) = self.network(other).await
-            {
-                has_other_driver |= other.driver != network.driver;
-            }
-        }
-        Some(Joining {
-            network,
-            is_running: container.is_some_and(|container| container.is_running()),
-            has_other_driver,
-        })
     }
 
     /// Lists all containers, also the stopped ones.

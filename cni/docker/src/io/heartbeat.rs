@@ -56,17 +56,16 @@ async fn keep_sending(
             }
         }
 
-        let mut router_is_up = true;
-        match host.call(Request::DockerHeartbeat(heartbeat)).await {
+        let response = host.call(Request::DockerHeartbeat(heartbeat)).await;
+        let is_away = matches!(&response, Err(error) if error.code == ErrorCode::NoRouter);
+        host.resolvers.set_router_up(!is_away);
+        match response {
             Ok(Response::RestrictedDns(ids)) => restricted = ids,
             Ok(_) => restricted.clear(),
-            Err(error) => {
-                tracing::debug!(%error, "cannot send a heartbeat to the router");
-                router_is_up = error.code != ErrorCode::NoRouter;
-            }
+            Err(error) => tracing::debug!(%error, "cannot send a heartbeat to the router"),
         }
         let with_setup = |sandbox: Sandbox| {
-            let setup = sandbox.setup(&restricted, router_is_up);
+            let setup = sandbox.setup(&restricted);
             (sandbox, setup)
         };
         desired.send_replace(sandboxes.into_iter().map(with_setup).collect());
@@ -77,15 +76,15 @@ async fn keep_sending(
 
 fn report_failure(sandbox: &Sandbox, error: &str, heartbeat: &mut DockerHeartbeat) {
     let id = &sandbox.id;
-    if heartbeat.redirected.remove(id) && !sandbox.lists_router {
+    if sandbox.resolver.is_enabled {
         heartbeat.without_dns.insert(id.clone());
-        heartbeat.with_host_resolver.insert(id.clone());
-    } else if sandbox.links.len() == 1 {
+    }
+    if sandbox.links.len() == 1 {
         return;
     }
     let ignored = IgnoredOption {
         option: "--network".to_owned(),
-        reason: format!("weft-docker cannot set up its DNS and further networks: {error}"),
+        reason: format!("weft-docker cannot set up its further networks: {error}"),
         remedy: "let weft-docker see Docker's mounts: docker.service must have no mount namespace \
                  of its own"
             .to_owned(),
@@ -105,8 +104,13 @@ async fn keep_configuring(
         for link in all.iter().flat_map(|(sandbox, _)| &sandbox.links) {
             host.sandboxes().remove(&link.endpoint);
         }
+        let host = host.clone();
         let update = move || {
-            configured.update(all);
+            let links = all.iter().flat_map(|(sandbox, _)| &sandbox.links);
+            let described = BTreeSet::from_iter(links.map(|link| link.endpoint.clone()));
+            configured.update(all, &host.resolvers);
+            host.resolvers
+                .retain(|endpoint| described.contains(endpoint) || host.sandboxes().has(endpoint));
             configured
         };
         configured = spawn_blocking(update).await.unwrap_or_default();

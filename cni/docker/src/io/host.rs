@@ -12,8 +12,10 @@ use weft_api::{ApiError, Client, DockerAttach, Request, Response, StoppedContain
 
 use super::docker::Docker;
 use super::interface;
+use super::resolver::Resolvers;
 use super::sandbox::{self, Netns};
-use crate::driver::{Joining, System, is_transient};
+use crate::driver::{System, is_transient};
+use crate::networks::Network;
 use crate::pool::PoolUse;
 use crate::sandboxes::{Sandboxes, Setup};
 
@@ -29,17 +31,19 @@ pub(crate) struct Host {
     caller: Option<i32>,
     sandboxes: Arc<Mutex<Sandboxes>>,
     pools: Arc<Mutex<PoolUse>>,
+    pub(crate) resolvers: Arc<Resolvers>,
 }
 
 impl Host {
-    pub(crate) fn new(socket: PathBuf, docker: Docker) -> Self {
-        Self {
+    pub(crate) fn new(socket: PathBuf, docker: Docker) -> anyhow::Result<Self> {
+        Ok(Self {
+            resolvers: Arc::new(Resolvers::spawn(&socket, docker.clone())?),
             client: Client::new(socket),
             docker,
             caller: None,
             sandboxes: Arc::default(),
             pools: Arc::default(),
-        }
+        })
     }
 
     pub(super) fn called_by(self, caller: Option<i32>) -> Self {
@@ -52,7 +56,7 @@ impl Host {
         let is_wanted = || setup().is_some();
         let netns = Netns::wait(&sandbox::paths(key, self.caller), is_wanted);
         if let Some((netns, setup)) = netns.zip(setup())
-            && let Err(error) = netns.apply(&setup)
+            && let Err(error) = netns.apply(&setup, &self.resolvers)
         {
             let error = format!("{error:#}");
             tracing::warn!(key, error, "cannot set up a starting container; retrying");
@@ -118,8 +122,12 @@ impl System for Host {
         tokio::runtime::Handle::current().block_on(self.docker.starting(stopped))
     }
 
-    fn joining(&self, network: &str, endpoint: &str) -> Option<Joining> {
-        tokio::runtime::Handle::current().block_on(self.docker.joining(network, endpoint))
+    fn network(&self, id: &str) -> Option<Network> {
+        if !self.docker.is_serving() {
+            return None;
+        }
+        let described = tokio::runtime::Handle::current().block_on(self.docker.network(id));
+        described.ok().flatten()
     }
 
     fn has_subnet_of(&self, key: &str, address: IpNet) -> Option<bool> {
@@ -130,7 +138,9 @@ impl System for Host {
     fn set_up(&self, key: &str, setup: &Setup) -> Result<(), String> {
         let netns = Netns::open(&sandbox::paths(key, self.caller));
         let netns = netns.ok_or("the container's network namespace is gone")?;
-        netns.apply(setup).map_err(|error| format!("{error:#}"))
+        netns
+            .apply(setup, &self.resolvers)
+            .map_err(|error| format!("{error:#}"))
     }
 
     fn set_up_later(&self, key: &str) -> Result<(), String> {
@@ -164,7 +174,7 @@ mod tests {
 
     #[test]
     fn the_deadline_does_not_hide_what_the_router_has_said() {
-        let host = Host::new(PathBuf::new(), Docker::new(PathBuf::new()));
+        let host = Host::new(PathBuf::new(), Docker::new(PathBuf::new())).unwrap();
         let errors = std::cell::Cell::new(0);
         let result = host.retry::<()>(Duration::from_secs(1), |client| {
             let is_answered = errors.replace(errors.get() + 1) == 0 || client.has_time();

@@ -22,11 +22,11 @@ use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 use weft_api::{ApiError, Attachment, DockerHeartbeat, DockerHost, Request, Response, split_name};
 
-use super::docker::{Docker, Event, Version, default_dns};
+use super::docker::{Docker, Event};
 use super::heartbeat::Findings;
 use super::host::Host;
 use crate::driver::{System as _, short};
-use crate::inspected::{HostDns, Inspected};
+use crate::inspected::Inspected;
 use crate::listed::Listed;
 use crate::members::{Container, Image, Members, Neighbours, Unlisted};
 use crate::networks::{Network, Networks};
@@ -85,8 +85,6 @@ pub(crate) struct Reconciler {
     unchanged: RefCell<BTreeSet<String>>,
     /// The images of the containers by their IDs. They stay known if Docker removes them.
     images: RefCell<BTreeMap<String, Rc<Image>>>,
-    /// Docker's version, until it may have restarted.
-    version: RefCell<Option<Version>>,
     needs_scan: Notify,
 }
 
@@ -106,7 +104,6 @@ impl Reconciler {
             outsiders: RefCell::default(),
             unchanged: RefCell::default(),
             images: RefCell::default(),
-            version: RefCell::default(),
             needs_scan: Notify::new(),
         }
     }
@@ -130,7 +127,6 @@ impl Reconciler {
     }
 
     fn rescan_all(&self) {
-        self.version.take();
         self.unchanged.borrow_mut().clear();
         self.needs_scan.notify_one();
     }
@@ -347,25 +343,13 @@ impl Reconciler {
         mut heartbeat: DockerHeartbeat,
         scan: &Scan<'_>,
     ) -> Result<Findings> {
-        let known = self.version.borrow().clone();
-        let version = match known {
-            Some(version) => version,
-            None => self.docker.version().await?,
-        };
-        let dns = HostDns {
-            default_servers: default_dns(),
-            has_server: scan.router.has_dns,
-            forwards_internal: version.forwards_internal_queries(),
-            redirects_in_time: version.has_sandbox_at_join(),
-        };
-        self.version.replace(Some(version));
-
         let inspected = self.inspected.lock().await;
         let neighbours = Neighbours {
             containers: inspected.values().map(|entry| &entry.container).collect(),
             networks: &scan.networks,
         };
-        let report = |entry: &Inspected| entry.report(&neighbours, &dns, &mut heartbeat);
+        let report =
+            |entry: &Inspected| entry.report(&neighbours, scan.router.has_dns, &mut heartbeat);
         let sandboxes = inspected.values().filter_map(report).collect();
         for container in self.outsiders.borrow().values() {
             if let Some((name, ignored)) = container.left_out(&heartbeat.networks) {

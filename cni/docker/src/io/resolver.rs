@@ -1,101 +1,183 @@
-//! Redirects a container's DNS queries from Docker's resolver to the router's (169.254.32.53).
+//! Keeps a stub resolver in the network namespace of each container. `dns.rs` says what it does.
 //!
-//! Docker answers with the local containers only, and forwards other names to the host's resolvers.
-//! It may do that from the host's network namespace, where no rule can tell them from the host's
-//! own. So the rules are in the container's namespace:
-//!
-//! ```text
-//! table ip weftdns {
-//!   # also for TCP, before Docker's rules
-//!   chain output      { ip daddr 127.0.0.11 udp dport 53 dnat to 169.254.32.53 }
-//!   chain postrouting { ip daddr 169.254.32.53 masquerade }
-//!   # the resolver's real ports, for a container that must not ask the host's resolvers
-//!   chain input       { ip daddr 127.0.0.11 drop }
-//!   # also as the source; `route_localnet` would admit it
-//!   chain prerouting  { iifname != "lo" ip daddr 127.0.0.0/8 drop }
-//! }
-//! ```
+//! All of them run on one thread, so that no scan delays a lookup. A stub's sockets keep its
+//! namespace alive, so it must end when its container has.
 
-use std::net::Ipv4Addr;
+mod router;
+mod stub;
+mod tables;
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::future::pending;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::thread;
 
 use anyhow::{Context as _, Result};
-use ipnet::{IpNet, Ipv4Net};
-use weft_api::DNS_ADDRESS;
-use weft_nftables::protocol::{TCP, UDP};
-use weft_nftables::{Connection, Family, Hook, Rule, Table, TableId};
+use nix::sched::{CloneFlags, setns};
+use tokio::runtime::{Builder, Handle};
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
 
-use crate::sandboxes::Resolver;
+use super::docker::Docker;
+use crate::dns::Resolver;
+use router::Router;
+use stub::{Listeners, Stub};
+use tables::{Redirection, Tables};
 
-const WHAT: &str = "redirection of DNS queries";
-/// The address of Docker's resolver in every container.
-const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
-const LOOPBACK: IpNet = IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8));
-const DNS_PORT: u16 = 53;
-/// A redirected query has a loopback source until it is masqueraded. The setting is for all
-/// interfaces, because Docker may not have added any yet.
-const ROUTE_LOCALNET: &str = "/proc/sys/net/ipv4/conf/all/route_localnet";
-/// Just before the priorities of iptables for raw packets, DNAT and SNAT.
-const RAW: i32 = -301;
-const DNAT: i32 = -101;
-const SNAT: i32 = 99;
+/// The network namespace of the thread that opens it.
+const OWN_NETNS: &str = "/proc/thread-self/ns/net";
+/// How many threads end stubs. The kernel takes milliseconds for each, mostly waiting.
+const CLOSERS: usize = 16;
 
-/// Chooses the resolver of the namespace of this thread.
-pub(super) fn choose(resolver: Resolver) -> Result<()> {
-    let mut connection = Connection::open(TableId {
-        family: Family::Ipv4,
-        name: "weftdns".to_owned(),
-        what: WHAT,
-    });
-    let is_redirected = resolver != Resolver::Docker;
-    let table = table(resolver);
-    // Once there, the table stays with the setting, because it drops what that would admit.
-    connection.converge(|found| {
-        let desired = Some(&table).filter(|_| is_redirected || found.is_some());
-        Table::plan(desired, found, WHAT, "to the router")
-    })?;
-    if is_redirected {
-        std::fs::write(ROUTE_LOCALNET, "1")
-            .with_context(|| format!("cannot write {ROUTE_LOCALNET}"))?;
-    }
-    Ok(())
+/// The stub resolvers of this host.
+pub(crate) struct Resolvers {
+    runtime: Handle,
+    router: Arc<Router>,
+    /// The plugin's own network namespace.
+    home: Arc<File>,
+    /// By the inode of the namespace. Each has a lock of its own, so that no start waits for
+    /// another container's tables.
+    stubs: Mutex<BTreeMap<u64, Arc<Mutex<Option<Running>>>>>,
 }
 
-fn table(resolver: Resolver) -> Table {
-    let mut table = Table::default();
-    let from_outside = || Rule::new("loopback").iifname_not("lo");
-    let loopback = vec![
-        from_outside().ip_daddr(LOOPBACK).counter().drop(),
-        from_outside().ip_saddr(LOOPBACK).counter().drop(),
-    ];
-    table.add_chain("prerouting", Hook::Prerouting.filter(RAW, loopback));
-    if resolver == Resolver::Docker {
-        return table;
+/// A stub that serves a container.
+struct Running {
+    resolver: watch::Sender<Arc<Resolver>>,
+    netns: Arc<File>,
+    redirection: Redirection,
+    task: JoinHandle<()>,
+}
+
+impl std::fmt::Debug for Resolvers {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Resolvers").finish_non_exhaustive()
+    }
+}
+
+impl Resolvers {
+    /// Starts the thread. `socket` is the router's API socket.
+    pub(crate) fn spawn(socket: &Path, docker: Docker) -> Result<Self> {
+        let runtime = Builder::new_current_thread().enable_all().build()?;
+        let resolvers = Self {
+            runtime: runtime.handle().clone(),
+            router: Arc::new(Router::new(socket, docker)),
+            home: Arc::new(File::open(OWN_NETNS)?),
+            stubs: Mutex::default(),
+        };
+        thread::Builder::new()
+            .name("resolver".to_owned())
+            .spawn(move || runtime.block_on(pending::<()>()))?;
+        Ok(resolvers)
     }
 
-    let output = [UDP, TCP].map(|protocol| {
-        Rule::new("query")
-            .ip_daddr(RESOLVER)
-            .l4proto(protocol)
-            .dport(DNS_PORT)
-            .dnat_to(DNS_ADDRESS.into())
-    });
-    let masquerade = Rule::new("query").ip_daddr(DNS_ADDRESS).masquerade();
-    table.add_chain("output", Hook::Output.nat(DNAT, output.into()));
-    table.add_chain("postrouting", Hook::Postrouting.nat(SNAT, vec![masquerade]));
-    // In other containers, a socket that has been talking to Docker's resolver may go on.
-    if resolver == Resolver::OnlyRouter {
-        let input = vec![
-            // A redirected query may have had the resolver's address as its source.
-            Rule::new("reply of the router")
-                .ct_reply()
-                .iifname_not("lo")
-                .accept(),
-            Rule::new("Docker's resolver")
-                .ip_daddr(RESOLVER)
-                .counter()
-                .drop(),
-        ];
-        table.add_chain("input", Hook::Input.filter(0, input));
+    /// Notes whether the router has answered a heartbeat.
+    pub(super) fn set_router_up(&self, is_up: bool) {
+        self.router.set_up(is_up);
     }
-    table
+
+    /// Sets up DNS in the namespace of this thread.
+    pub(super) fn apply(&self, desired: &Resolver) -> Result<()> {
+        let netns = File::open(OWN_NETNS)?;
+        let slot = Arc::clone(
+            lock(&self.stubs)
+                .entry(netns.metadata()?.ino())
+                .or_default(),
+        );
+        let mut running = lock(&slot);
+
+        let tables = Tables::open();
+        let mut resolver = desired.clone();
+        resolver.has_servers = tables.remember_servers(desired.has_servers)?;
+        match &*running {
+            // A container that is being connected has said nothing of its other networks.
+            Some(stub) if desired.is_restricted.is_none() => stub.resolver.send_modify(|known| {
+                Arc::make_mut(known)
+                    .addresses
+                    .extend(desired.addresses.clone());
+            }),
+            Some(stub) if desired.is_enabled => {
+                stub.resolver.send_replace(Arc::new(resolver.clone()));
+            }
+            Some(_) => running.take().into_iter().for_each(Running::end),
+            None if desired.is_enabled => *running = Some(self.start(netns, resolver.clone())?),
+            None => {}
+        }
+        match resolver.is_restricted {
+            Some(is_restricted) => tables.confine(is_restricted && !resolver.has_servers),
+            None => Ok(()),
+        }
+    }
+
+    fn start(&self, netns: File, resolver: Resolver) -> Result<Running> {
+        let listeners = Listeners::bind().context("cannot listen for DNS queries")?;
+        let redirection = Redirection::create(listeners.addresses()?)?;
+        let netns = Arc::new(netns);
+        let (resolver, latest) = watch::channel(Arc::new(resolver));
+        let stub = Stub {
+            resolver: latest,
+            router: Arc::clone(&self.router),
+            turn: tokio::sync::Mutex::default(),
+            netns: Arc::clone(&netns),
+            home: Arc::clone(&self.home),
+            mark: redirection.mark,
+        };
+        Ok(Running {
+            resolver,
+            netns,
+            redirection,
+            task: self.runtime.spawn(stub.serve(listeners)),
+        })
+    }
+
+    /// Ends the stubs that have no endpoint left which `is_connected`.
+    pub(crate) fn retain(&self, is_connected: impl Fn(&str) -> bool) {
+        let mut ended = Vec::new();
+        lock(&self.stubs).retain(|_, slot| {
+            // A slot that another thread has is being set up.
+            let Some(running) = Arc::get_mut(slot) else {
+                return true;
+            };
+            let running = running.get_mut().unwrap_or_else(PoisonError::into_inner);
+            ended.extend(running.take_if(|stub| {
+                let resolver = stub.resolver.borrow();
+                !resolver.addresses.keys().any(|one| is_connected(one))
+            }));
+            running.is_some()
+        });
+
+        let threads = ended.len().min(CLOSERS);
+        let ended = Mutex::new(ended);
+        let next = || lock(&ended).pop();
+        thread::scope(|scope| {
+            for _ in 0..threads {
+                scope.spawn(|| std::iter::from_fn(next).for_each(Running::end));
+            }
+        });
+    }
+}
+
+/// Opens Docker's resolver again in the namespace of this thread, whose container has left its last
+/// Weft network.
+pub(super) fn release() -> Result<()> {
+    Tables::open().confine(false)
+}
+
+impl Running {
+    /// Gives the container Docker's resolver back. Moves this thread into its namespace.
+    fn end(self) {
+        let entered = setns(&*self.netns, CloneFlags::CLONE_NEWNET);
+        let removed = entered.map_err(Into::into);
+        if let Err(error) = removed.and_then(|()| self.redirection.remove()) {
+            let error = format!("{error:#}");
+            tracing::warn!(error, "cannot give a container Docker's resolver back");
+        }
+        self.task.abort();
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

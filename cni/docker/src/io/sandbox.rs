@@ -14,9 +14,10 @@ use nix::sched::{CloneFlags, setns};
 use nix::sys::statfs::{NSFS_MAGIC, fstatfs};
 use tokio::time::Instant;
 
-use super::{further, resolver};
+use super::further;
+use super::resolver::{self, Resolvers};
 use crate::inspected::Sandbox;
-use crate::sandboxes::{Resolver, Setup};
+use crate::sandboxes::Setup;
 
 /// How long the namespace of a starting container is awaited. `reconcile` sets up a later one.
 const APPEAR_TIMEOUT: Duration = Duration::from_secs(60);
@@ -79,9 +80,9 @@ impl Netns {
     }
 
     /// Sets it up. The resolver goes first, because the container may be about to start.
-    pub(super) fn apply(&self, setup: &Setup) -> Result<()> {
-        let redirected = match setup.resolver {
-            Some(resolver) => self.within(|| resolver::choose(resolver)),
+    pub(super) fn apply(&self, setup: &Setup, resolvers: &Resolvers) -> Result<()> {
+        let redirected = match &setup.resolver {
+            Some(resolver) => self.within(|| resolvers.apply(resolver)),
             None => Ok(()),
         };
         for link in &setup.links {
@@ -142,13 +143,13 @@ struct Done {
 
 impl Configured {
     /// Sets up the sandboxes that differ. The next call retries a failure.
-    pub(super) fn update(&mut self, desired: Vec<(Sandbox, Setup)>) {
+    pub(super) fn update(&mut self, desired: Vec<(Sandbox, Setup)>, resolvers: &Resolvers) {
         let mut before = std::mem::take(self);
         for (sandbox, setup) in desired {
             let done = before.done.remove(&sandbox.paths);
             let result = match done {
                 Some(done) if done.setup == setup => Ok(done),
-                _ => apply(&sandbox, setup),
+                _ => apply(&sandbox, setup, resolvers),
             };
             match result {
                 Ok(done) => {
@@ -180,7 +181,7 @@ impl Configured {
     }
 }
 
-fn apply(sandbox: &Sandbox, setup: Setup) -> Result<Done> {
+fn apply(sandbox: &Sandbox, setup: Setup, resolvers: &Resolvers) -> Result<Done> {
     let [key, _] = &sandbox.paths;
     let netns = Netns::open(&sandbox.paths)
         .with_context(|| format!("cannot open the namespace {}", key.display()))?;
@@ -190,17 +191,15 @@ fn apply(sandbox: &Sandbox, setup: Setup) -> Result<Done> {
         is_same = is_same || netns.has_address(*address)?;
     }
     ensure!(is_same, "the container has none of its addresses");
-    netns.apply(&setup)?;
+    netns.apply(&setup, resolvers)?;
     let inode = netns.inode()?;
     Ok(Done { setup, inode })
 }
 
-/// Ends the redirection in a container that has left its last Weft network, if it still runs.
+/// Ends the confinement of a container that has left its last Weft network, if it still runs.
 fn restore(paths: &[PathBuf], done: &Done) -> Result<()> {
     match Netns::open(paths) {
-        Some(netns) if netns.inode()? == done.inode => {
-            netns.within(|| resolver::choose(Resolver::Docker))
-        }
+        Some(netns) if netns.inode()? == done.inode => netns.within(resolver::release),
         _ => Ok(()),
     }
 }

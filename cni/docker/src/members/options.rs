@@ -6,10 +6,9 @@
 
 use std::collections::BTreeSet;
 
-use weft_api::{DNS_ADDRESS, IgnoredOption};
+use weft_api::IgnoredOption;
 
 use super::{Connection, Container, PROJECT, SERVICE};
-use crate::driver::short;
 use crate::networks::Networks;
 
 /// The label in which Compose numbers the containers of a service.
@@ -45,7 +44,6 @@ impl Container {
         };
         let found = [
             self.link(connection, neighbours),
-            self.late_resolver(),
             self.ignored_project(),
             self.closed_ports(neighbours),
             link_local_address(connection),
@@ -55,16 +53,11 @@ impl Container {
         found.into_iter().flatten().collect()
     }
 
-    /// Whether a network of another driver or a link gives the container names that only Docker
-    /// knows.
-    pub(crate) fn needs_dockers_names(&self, neighbours: &Neighbours<'_>) -> bool {
-        self.settings.networks.values().any(|connection| {
-            let is_ours = neighbours
-                .networks
-                .ours
-                .contains_key(short(&connection.network));
-            !is_ours || self.link(connection, neighbours).is_some()
-        })
+    /// Returns the names that the container's links give it, and that only Docker knows.
+    pub(crate) fn link_aliases(&self, neighbours: &Neighbours<'_>) -> BTreeSet<String> {
+        let connections = self.settings.networks.values();
+        let links = connections.flat_map(|connection| new_aliases(connection, neighbours));
+        links.map(|(_, alias)| alias.to_owned()).collect()
     }
 
     /// Finds a Compose service that is meant for Weft, because it has the router's DNS server, but
@@ -95,13 +88,7 @@ impl Container {
     /// Finds a link whose alias only Docker knows, so that it stops resolving when the target moves
     /// to another host.
     fn link(&self, connection: &Connection, neighbours: &Neighbours<'_>) -> Option<IgnoredOption> {
-        let (target, alias) = connection
-            .links
-            .iter()
-            .flatten()
-            .filter_map(|link| link.split_once(':'))
-            .map(|(target, alias)| (last_part(target), last_part(alias)))
-            .find(|&(target, alias)| alias != target && !neighbours.has_alias(target, alias))?;
+        let (target, alias) = new_aliases(connection, neighbours).next()?;
         Some(IgnoredOption {
             option: format!("--link {target}:{alias}"),
             reason: format!("{alias} resolves only while both containers are on one host"),
@@ -140,23 +127,6 @@ impl Container {
         aliases.iter().any(|alias| alias.replace('_', "-") == name)
     }
 
-    /// Finds a resolver that is asked before the router's. Its NXDOMAIN ends the lookup.
-    fn late_resolver(&self) -> Option<IgnoredOption> {
-        let first = self.host_config.dns.as_ref()?.first()?;
-        if !self.uses_router_dns() || first.parse() == Ok(DNS_ADDRESS) {
-            return None;
-        }
-        Some(IgnoredOption {
-            option: format!("--dns {DNS_ADDRESS}"),
-            reason: format!(
-                "{first} is asked first, and does not know the containers of other hosts"
-            ),
-            remedy: format!(
-                "list {DNS_ADDRESS} first; it forwards other names to the host's resolvers"
-            ),
-        })
-    }
-
     fn closed_ports(&self, neighbours: &Neighbours<'_>) -> Option<IgnoredOption> {
         let config = &self.host_config;
         let publishes =
@@ -170,6 +140,18 @@ impl Container {
             remedy: "remove the ports, or use a network without --internal".to_owned(),
         })
     }
+}
+
+/// Returns the target and the alias of each link whose target lacks that name.
+fn new_aliases<'a>(
+    connection: &'a Connection,
+    neighbours: &Neighbours<'_>,
+) -> impl Iterator<Item = (&'a str, &'a str)> {
+    let links = connection.links.iter().flatten();
+    links
+        .filter_map(|link| link.split_once(':'))
+        .map(|(target, alias)| (last_part(target), last_part(alias)))
+        .filter(move |&(target, alias)| alias != target && !neighbours.has_alias(target, alias))
 }
 
 fn link_local_address(connection: &Connection) -> Option<IgnoredOption> {

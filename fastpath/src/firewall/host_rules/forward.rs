@@ -23,18 +23,29 @@
 //! No rules are added if the chain is missing, or is empty with policy ACCEPT. Our rules are
 //! recognised by a tag in their comment. The IPv6 chains get the same rules if containers have IPv6
 //! addresses.
+//!
+//! The INPUT chain gets a rule for UDP and one for TCP, so that containers reach the DNS server:
+//!
+//! ```text
+//! -d 169.254.32.53 -i <bridge> -p udp --dport 53 -j ACCEPT
+//! ```
+//!
+//! These are inserted first, because ufw logs and rejects in chains of its own. They are never
+//! moved, so a rule that is inserted before them later has its effect.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use weft_nftables::protocol::{TCP, UDP};
 use weft_nftables::{Expression, Rule, status};
+use weft_policy::DNS_ADDRESS;
 
 use super::HostRules;
 use crate::names::BridgeName;
 
-/// The netfilter backend and IP version of a FORWARD chain.
+/// The netfilter backend and IP version of a FORWARD chain, or of the INPUT chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ForwardBackend {
     /// nftables: `iptables-nft`, or `nft` itself, in the table `ip filter`.
@@ -45,25 +56,45 @@ pub enum ForwardBackend {
     Nftables6,
     /// The tables of `ip6tables-legacy`.
     Legacy6,
+    /// The INPUT chain of [`Self::Nftables`].
+    NftablesInput,
+    /// The INPUT chain of [`Self::Legacy`].
+    LegacyInput,
 }
 
 impl ForwardBackend {
     /// All backends.
-    pub const ALL: [Self; 4] = [Self::Nftables, Self::Legacy, Self::Nftables6, Self::Legacy6];
+    pub const ALL: [Self; 6] = [
+        Self::Nftables,
+        Self::Legacy,
+        Self::Nftables6,
+        Self::Legacy6,
+        Self::NftablesInput,
+        Self::LegacyInput,
+    ];
+
+    /// Returns the name of the chain.
+    pub fn chain(self) -> &'static str {
+        if self.is_input() { "INPUT" } else { "FORWARD" }
+    }
+
+    pub(crate) fn is_input(self) -> bool {
+        matches!(self, Self::NftablesInput | Self::LegacyInput)
+    }
 }
 
 impl fmt::Display for ForwardBackend {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Nftables => "nftables",
-            Self::Legacy => "iptables-legacy",
+            Self::Nftables | Self::NftablesInput => "nftables",
+            Self::Legacy | Self::LegacyInput => "iptables-legacy",
             Self::Nftables6 => "nftables for IPv6",
             Self::Legacy6 => "ip6tables-legacy",
         })
     }
 }
 
-/// One of the accept rules that Weft adds to a FORWARD chain.
+/// One of the accept rules that Weft adds to a chain of iptables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Accept {
     /// Accepts packets that arrive from the bridge.
@@ -72,6 +103,8 @@ pub enum Accept {
     Replies,
     /// Accepts the packets from an announced subnet to the bridge.
     FromSubnet(IpNet),
+    /// Accepts the queries from the bridge to the DNS server, over this IP protocol.
+    Dns(u8),
 }
 
 impl fmt::Display for Accept {
@@ -80,6 +113,8 @@ impl fmt::Display for Accept {
             Self::FromBridge => "traffic from the bridge",
             Self::Replies => "replies to the bridge",
             Self::FromSubnet(subnet) => return write!(f, "traffic from {subnet} to the bridge"),
+            Self::Dns(TCP) => "DNS queries over TCP",
+            Self::Dns(_) => "DNS queries over UDP",
         })
     }
 }
@@ -140,13 +175,11 @@ pub enum ForwardChange {
 
 impl fmt::Display for ForwardChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let backend = self.backend();
+        write!(f, "{} chain of {backend}: ", backend.chain())?;
         match self {
-            Self::Insert {
-                backend, accept, ..
-            } => write!(f, "FORWARD chain of {backend}: accept {accept}"),
-            Self::Remove { backend, .. } => {
-                write!(f, "FORWARD chain of {backend}: remove a Weft rule")
-            }
+            Self::Insert { accept, .. } => write!(f, "accept {accept}"),
+            Self::Remove { .. } => f.write_str("remove a Weft rule"),
         }
     }
 }
@@ -163,6 +196,9 @@ impl ForwardChange {
 impl Accept {
     /// The rules of every host.
     pub(super) const USUAL: [Self; 2] = [Self::FromBridge, Self::Replies];
+
+    /// The rules of the INPUT chain.
+    pub(crate) const DNS: [Self; 2] = [Self::Dns(UDP), Self::Dns(TCP)];
 
     /// Returns the usual rules, and one for each of these subnets.
     pub(crate) fn with_subnets(
@@ -196,6 +232,10 @@ impl Accept {
             Self::Replies if is_native => rule.oifname(name).ct_status(KNOWN_STATUS),
             Self::Replies => rule.oifname(name).xt_established_or_dnat(),
             Self::FromSubnet(subnet) => rule.ip_saddr(subnet).oifname(name),
+            Self::Dns(protocol) => {
+                let rule = rule.iifname(name).ip_daddr(DNS_ADDRESS);
+                rule.l4proto(protocol).dport(DNS_PORT)
+            }
         };
         rule.counter().accept()
     }
@@ -215,12 +255,19 @@ impl Accept {
     /// Returns the rule as `iptables -S` prints it.
     pub(crate) fn words(self, bridge: &BridgeName) -> Vec<String> {
         let tag = tag(bridge);
-        let source;
+        let text;
         let words = match self {
+            Self::Dns(protocol) => {
+                let name = if protocol == TCP { "tcp" } else { "udp" };
+                text = format!(
+                    "-d {DNS_ADDRESS}/32 -i {bridge} -p {name} -m {name} --dport {DNS_PORT}"
+                );
+                text.split(' ').collect()
+            }
             Self::FromBridge => vec!["-i", bridge.as_str()],
             Self::FromSubnet(subnet) => {
-                source = subnet.to_string();
-                vec!["-s", &source, "-o", bridge.as_str()]
+                text = subnet.to_string();
+                vec!["-s", &text, "-o", bridge.as_str()]
             }
             Self::Replies => {
                 vec![
@@ -240,6 +287,8 @@ impl Accept {
 
 /// The connection is related to another, was accepted before, or is DNATed.
 const KNOWN_STATUS: u32 = status::EXPECTED | status::CONFIRMED | status::DNAT;
+
+const DNS_PORT: u16 = 53;
 
 /// The tag in the comment of our rules. The name of the bridge follows it.
 const TAG: &str = "weft/";
@@ -288,7 +337,10 @@ pub(crate) fn plan_forward(
 ) -> Vec<ForwardChange> {
     let mut changes = Vec::new();
     for (&backend, chain) in found {
-        let mut missing: BTreeSet<Accept> = if rules.forwards(backend) && chain.matters() {
+        let is_needed = rules.forwards(backend) && chain.matters();
+        let mut missing: BTreeSet<Accept> = if is_needed && backend.is_input() {
+            Accept::DNS.into()
+        } else if is_needed {
             let is_ipv4 = matches!(backend, ForwardBackend::Nftables | ForwardBackend::Legacy);
             let subnets = rules.subnets.own.keys().map(IpNet::trunc);
             // iptables would not print a source of length 0, which no host may announce anyway.
@@ -309,6 +361,11 @@ pub(crate) fn plan_forward(
             .iter()
             .rposition(|(_, found)| found.is_foreign())
             .map_or(0, |last| last + 1);
+        let (begin, before) = if backend.is_input() {
+            (0, rules.iter().find(|(_, found)| found.is_foreign()))
+        } else {
+            (begin, rules.get(end))
+        };
         for (index, (at, found)) in rules.iter().enumerate() {
             let RuleKind::Ours(accept) = found else {
                 continue;
@@ -326,7 +383,7 @@ pub(crate) fn plan_forward(
                 });
             }
         }
-        let before = rules.get(end).map(|(at, _)| at);
+        let before = before.map(|(at, _)| at);
         let insert = |accept| ForwardChange::Insert {
             backend,
             accept,

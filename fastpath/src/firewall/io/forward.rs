@@ -1,8 +1,8 @@
-//! Reads the iptables FORWARD chains, and maintains Weft's accept rules in them.
+//! Reads the iptables FORWARD and INPUT chains, and maintains Weft's accept rules in them.
 
 use std::collections::BTreeMap;
 
-use weft_nftables::{Family, ForeignChain, FoundChain};
+use weft_nftables::{Family, ForeignChain, FoundChain, Hook, TableId};
 
 use super::legacy;
 use crate::error::Error;
@@ -28,12 +28,19 @@ pub struct ForwardChains {
     bridge: BridgeName,
     forward: ForeignChain,
     forward6: ForeignChain,
+    input: ForeignChain,
 }
 
 impl ForwardChains {
     pub(super) fn open(bridge: BridgeName) -> Self {
+        let filter = TableId {
+            family: Family::Ipv4,
+            name: "filter".to_owned(),
+            what: "INPUT chain in table",
+        };
         Self {
             bridge,
+            input: ForeignChain::open(filter, "INPUT", Hook::Input as u32),
             forward: forward_chain(Family::Ipv4),
             forward6: forward_chain(Family::Ipv6),
         }
@@ -67,7 +74,7 @@ impl ForwardChains {
     ) -> Result<(), Error> {
         let mut last_error = Error::NotConverged {
             rounds: ROUNDS,
-            first: format!("FORWARD chain of {backend}"),
+            first: format!("{} chain of {backend}", backend.chain()),
         };
         // A successful write is verified by the next round, which must find nothing to change.
         for _ in 0..ROUNDS {
@@ -117,8 +124,12 @@ impl ForwardChains {
             ForwardBackend::Nftables6 => {
                 Ok(self.forward6.read()?.map(|found| self.classify(found)))
             }
+            ForwardBackend::NftablesInput => {
+                Ok(self.input.read()?.map(|found| self.classify(found)))
+            }
             ForwardBackend::Legacy => legacy::IPV4.chain(&self.bridge).await,
             ForwardBackend::Legacy6 => legacy::IPV6.chain(&self.bridge).await,
+            ForwardBackend::LegacyInput => legacy::INPUT.chain(&self.bridge).await,
         }
     }
 
@@ -127,6 +138,7 @@ impl ForwardChains {
         let is_native = Accept::is_native(&found.rules);
         let rules = found.rules.into_iter().map(|(handle, rule)| {
             let accept = Accept::with_subnets(Accept::subnet_of(&rule))
+                .chain(Accept::DNS)
                 .find(|accept| accept.rule(&self.bridge, is_native) == rule);
             let found = RuleKind::new(&self.bridge, &rule.comment, accept, rule.drops_everything());
             (Locator::Handle(handle), found)
@@ -143,6 +155,8 @@ impl ForwardChains {
             ForwardBackend::Nftables6 => self.write_nftables(&self.forward6, changes),
             ForwardBackend::Legacy => legacy::IPV4.write(&self.bridge, changes).await,
             ForwardBackend::Legacy6 => legacy::IPV6.write(&self.bridge, changes).await,
+            ForwardBackend::NftablesInput => self.write_nftables(&self.input, changes),
+            ForwardBackend::LegacyInput => legacy::INPUT.write(&self.bridge, changes).await,
         }
     }
 

@@ -1,4 +1,4 @@
-//! The FORWARD chain of `iptables-legacy`, on hosts that use those tables.
+//! The FORWARD and INPUT chains of `iptables-legacy`, on hosts that use those tables.
 //!
 //! The legacy interface replaces a whole table at a time, in a binary format that only `iptables`
 //! can write. So this is the only module that runs an external command, and only if the kernel
@@ -23,17 +23,26 @@ pub(super) struct Tables {
     /// The iptables binaries to try, in order. The plain name comes last, because it may be the
     /// nftables variant.
     binaries: [&'static str; 2],
+    /// The chain of the table `filter` that is read and written.
+    chain: &'static str,
 }
 
 /// The tables for IPv4.
 pub(super) const IPV4: Tables = Tables {
     prefix: "ip",
     binaries: ["iptables-legacy", "iptables"],
+    chain: "FORWARD",
+};
+/// The same, for their INPUT chain.
+pub(super) const INPUT: Tables = Tables {
+    chain: "INPUT",
+    ..IPV4
 };
 /// The tables for IPv6.
 pub(super) const IPV6: Tables = Tables {
     prefix: "ip6",
     binaries: ["ip6tables-legacy", "ip6tables"],
+    chain: "FORWARD",
 };
 
 /// The search path for the binary. A service's own `PATH` may lack the `sbin` directories.
@@ -69,7 +78,7 @@ impl Tables {
         }
     }
 
-    /// Reads the FORWARD chain. Returns `None` if the legacy `filter` table is not loaded.
+    /// Reads the chain. Returns `None` if the legacy `filter` table is not loaded.
     pub(super) async fn chain(&self, bridge: &BridgeName) -> Result<Option<ForwardChain>, Error> {
         if !self.loaded().iter().any(|name| name == "filter") {
             return Ok(None);
@@ -92,7 +101,7 @@ impl Tables {
                 ForwardChange::Remove {
                     at: Locator::Words(words),
                     ..
-                } => (words_of("-D FORWARD"), words.clone()),
+                } => (self.command("-D"), words.clone()),
                 // Legacy rules have no handles.
                 ForwardChange::Remove {
                     at: Locator::Handle(_),
@@ -111,14 +120,18 @@ impl Tables {
             let listing = self.list().await?;
             if let Some(index) = rules(&listing).position(|rule| rule == *words) {
                 // iptables numbers the rules from one.
-                return Ok(words_of(&format!("-I FORWARD {}", index + 1)));
+                return Ok(words_of(&format!("-I {} {}", self.chain, index + 1)));
             }
         }
-        Ok(words_of("-A FORWARD"))
+        Ok(self.command("-A"))
+    }
+
+    fn command(&self, verb: &str) -> Vec<String> {
+        vec![verb.to_owned(), self.chain.to_owned()]
     }
 
     async fn list(&self) -> Result<String, Error> {
-        self.iptables("read", &words_of("-S FORWARD")).await
+        self.iptables("read", &self.command("-S")).await
     }
 
     /// Runs iptables in the namespace of the calling thread and returns its output.
@@ -128,7 +141,7 @@ impl Tables {
         arguments: &[String],
     ) -> Result<String, Error> {
         let [name, _] = self.binaries;
-        let object = format!("FORWARD chain of {name}");
+        let object = format!("{} chain of {name}", self.chain);
         for binary in self.binaries {
             let failed = |error: &io::Error| Error::kernel(&object, operation, error);
             match run(binary, &["--version".to_owned()]).await {
@@ -158,26 +171,28 @@ fn words_of(line: &str) -> Vec<String> {
         .collect()
 }
 
-/// Splits the output of `iptables -S FORWARD` into rules, without the leading `-A FORWARD`.
+/// Splits the output of `iptables -S CHAIN` into rules, without the leading `-A CHAIN`.
 fn rules(shown: &str) -> impl Iterator<Item = Vec<String>> {
     shown
         .lines()
-        .filter_map(|line| line.strip_prefix("-A FORWARD "))
-        .map(words_of)
+        .filter_map(|line| line.strip_prefix("-A ")?.split_once(' '))
+        .map(|(_, rule)| words_of(rule))
 }
 
-/// Parses the output of `iptables -S FORWARD` and classifies its rules.
+/// Parses the output of `iptables -S CHAIN` and classifies its rules.
 fn classify(shown: &str, bridge: &BridgeName) -> ForwardChain {
     let policy = shown
         .lines()
-        .find_map(|line| line.strip_prefix("-P FORWARD "));
+        .find_map(|line| line.strip_prefix("-P ")?.split(' ').nth(1));
     let rules = rules(shown).map(|rule| {
         let comment = rule
             .windows(2)
             .find(|pair| pair[0] == "--comment")
             .map_or("", |pair| pair[1].as_str());
         let source = rule.get(1).and_then(|word| word.parse().ok());
-        let accept = Accept::with_subnets(source).find(|accept| accept.words(bridge) == rule);
+        let accept = Accept::with_subnets(source)
+            .chain(Accept::DNS)
+            .find(|accept| accept.words(bridge) == rule);
         let found = RuleKind::new(bridge, comment, accept, drops_everything(&rule));
         (Locator::Words(rule), found)
     });

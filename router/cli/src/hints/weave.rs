@@ -42,7 +42,7 @@ pub(super) const WORDS: &[(&str, &str, &str)] = &[
     (
         "weft",
         "dns-args",
-        "give Docker `--dns 169.254.32.53`, which is the same on every host",
+        "leave it out: containers on Weft networks resolve each other without `--dns`",
     ),
     (
         "weft",

@@ -27,8 +27,8 @@ hook together, at priority -100 or 100.
 {chains}
 Native routing adds two `netdev` chains with priority {NATIVE_PRIORITY}: ingress on the NIC, and \
 egress on the VXLAN
-device. Where the `FORWARD` chain of iptables would drop the bridge's traffic, Weft adds \
-rules to it.
+device. Where the `FORWARD` or `INPUT` chain of iptables would drop the bridge's traffic, \
+Weft adds rules to it.
 
 ## Routing
 

@@ -144,7 +144,7 @@ fn try_spawn(
 }
 
 /// Looks up a query in the zone, in the scope of its sender.
-fn reply(shared: &Shared, sender: IpAddr, query: &[u8], transport: Transport) -> Reply {
+pub(super) fn reply(shared: &Shared, sender: IpAddr, query: &[u8], transport: Transport) -> Reply {
     // The clients are not locked during the lookup.
     let client = shared.clients().get(sender).cloned();
     let scope = client.as_deref().map(Client::scope).unwrap_or_default();
@@ -161,7 +161,7 @@ fn reply(shared: &Shared, sender: IpAddr, query: &[u8], transport: Transport) ->
     reply
 }
 
-fn awaits_names(shared: &Shared, sender: IpAddr) -> bool {
+pub(super) fn awaits_names(shared: &Shared, sender: IpAddr) -> bool {
     shared
         .clients()
         .get(sender)

@@ -90,29 +90,28 @@ fn run(bench: &mut Bench, id: &str, name: &str, network: &str, health: Health) {
     bench.quiet();
 }
 
-fn is_shadowed(bench: &Bench) -> bool {
-    bench
-        .node
-        .status(bench.now)
-        .problems
-        .iter()
-        .any(|problem| problem.code == Code::NameShadowed)
-}
-
 #[test]
-fn a_name_of_two_projects_is_reported_only_where_docker_answers_with_the_wrong_one() {
+fn an_alias_in_another_namespace_and_a_container_without_a_resolver_are_reported() {
     let mut bench = Bench::new();
     run(&mut bench, "c1", "app.shop", "shared", Health::Ready);
     run(&mut bench, "c2", "db.blog", "shared", Health::Ready);
-    run(&mut bench, "c3", "app.wiki", "wiki", Health::Ready);
-    assert!(!is_shadowed(&bench));
-    run(&mut bench, "c4", "db.shop", "shop", Health::Ready);
-    assert_eq!(bench.assert_problem(Code::NameShadowed).subject, "db.shop");
+    bench.call(Request::Register {
+        id: "c1".into(),
+        registration: Registration {
+            aliases: vec!["db.blog".to_owned()],
+            network: Some("shared".to_owned()),
+            ..Registration::default()
+        },
+    });
+    bench.quiet();
+    assert_eq!(bench.assert_problem(Code::NameShadowed).subject, "db.blog");
+
     bench.call(Request::DockerHeartbeat(DockerHeartbeat {
-        redirected: ["c1".to_owned()].into(),
+        without_dns: ["c1".to_owned()].into(),
         ..DockerHeartbeat::default()
     }));
-    assert!(!is_shadowed(&bench), "the client no longer asks Docker");
+    let problem = bench.assert_problem(Code::DockerWithoutDns);
+    assert_eq!(problem.subject, "app.shop");
 }
 
 #[test]
@@ -140,16 +139,6 @@ fn a_second_endpoint_with_the_same_mac_address_is_refused() {
     run(&mut bench, "c1", "web", "weft", Health::Ready);
     bench.call(Request::DockerAttach(DockerAttach::new("c1", "another")));
     assert!(words(&bench.quiet()).contains(&"no"));
-}
-
-#[test]
-fn a_failed_replica_that_docker_still_resolves_is_reported_while_there_is_a_better_one() {
-    let mut bench = Bench::new();
-    run(&mut bench, "c1", "web.shop", "shop", Health::Unhealthy);
-    run(&mut bench, "c2", "proxy.shop", "shop", Health::Ready);
-    assert!(!is_shadowed(&bench), "there is no better answer");
-    run(&mut bench, "c3", "web.shop", "shop", Health::Ready);
-    assert!(is_shadowed(&bench));
 }
 
 #[test]

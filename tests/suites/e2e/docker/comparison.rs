@@ -74,7 +74,7 @@ fn a_prune_a_reset_and_a_new_range_are_reported_until_their_remedy_is_followed()
 }
 
 #[test]
-fn the_doctor_names_a_missed_port_and_a_name_of_two_projects_but_no_replica() -> Result<()> {
+fn the_doctor_names_a_missed_port_but_no_replica() -> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(2)?;
         let dockers = hosts
@@ -87,24 +87,17 @@ fn the_doctor_names_a_missed_port_and_a_name_of_two_projects_but_no_replica() ->
             let server = format!("exec busybox httpd -f -p {address}:3000");
             docker.expect(&[&Vec::from_iter(run.split_whitespace())[..], &[&server]].concat())
         };
-        for (docker, project) in dockers.iter().zip(["shop", "blog"]) {
+        for docker in &dockers {
             docker.wait()?;
             docker.expect(&CREATE)?;
-            // With a second DNS server, a container keeps Docker's resolver.
-            let replica = "--network-alias replica -p 8001:3000 --dns 127.0.0.1";
+            let replica = "--network-alias replica -p 8001:3000";
             serve(docker, replica, "0.0.0.0")?;
-            serve(
-                docker,
-                &format!("--network-alias db --label com.docker.compose.project={project}"),
-                "0.0.0.0",
-            )?;
         }
         serve(
             &dockers[0],
             "--name next -p 8002:3000",
             "$(busybox hostname -i)",
         )?;
-        ensure!(wait_problem(&hosts[0], Code::NamePartial)?.subject == "db.shop");
         let is_next =
             || {
                 Ok(find(&hosts[0], Code::PublishedPortMissed)?

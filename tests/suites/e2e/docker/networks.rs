@@ -188,7 +188,7 @@ fn a_containers_first_lookup_works_and_its_first_datagram_stays_on_its_network()
             "{} wget -q -O - db/hostname",
             Vec::from_iter(sends).join(" ")
         );
-        // Before Docker 28, only `--dns` leaves no race that a busy machine could lose.
+        // Before Docker 28, a busy machine can lose a race.
         let is_exact = dockers[0].is_at_least(&[28])?;
         let mut missed = 0;
         let starts = weft_tests::seeds(0..4);

@@ -128,7 +128,7 @@ const ACCEPTED: &[(&str, &str, &str)] = &[
         "local_page 127.0.0.1:$(docker port client 80 | sed 's/.*://;q') && echo open",
         "open",
     ),
-    ("--dns", "problems", "192.0.2.9 is asked first"),
+    ("--dns", "page odd in-part && echo resolved", "resolved"),
     ("--dns-search", "page client www", "front"),
     (
         "--dns-option",

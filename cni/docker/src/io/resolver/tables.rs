@@ -1,0 +1,151 @@
+//! The nftables tables for DNS in a container's network namespace.
+//!
+//! - `weftstub` sends the queries for Docker's resolver to the stub, while the plugin runs.
+//! - `weftdns` keeps a restricted container from Docker's resolver, also without the plugin.
+//! - `weftservers` is empty, and says that the container has DNS servers of its own.
+
+use std::hash::{BuildHasher as _, RandomState};
+use std::net::{Ipv4Addr, SocketAddr};
+
+use anyhow::{Context as _, Result};
+use ipnet::{IpNet, Ipv4Net};
+use weft_api::DNS_ADDRESS;
+use weft_nftables::protocol::{TCP, UDP};
+use weft_nftables::{
+    Chain, Connection, Conntrack, Family, Flow, Hook, Rule, RuleBuilder, Session, Table, TableId,
+    status,
+};
+
+const WHAT: &str = "redirection of DNS queries";
+/// The address of Docker's resolver in every container.
+pub(super) const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
+pub(super) const DNS_PORT: u16 = 53;
+const LOOPBACK: IpNet = IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8));
+/// A query that goes to the router has a loopback source until it is masqueraded.
+const ROUTE_LOCALNET: &str = "/proc/sys/net/ipv4/conf/all/route_localnet";
+/// Just before the priorities of iptables for raw packets, DNAT and SNAT.
+const RAW: i32 = -301;
+const DNAT: i32 = -101;
+const SNAT: i32 = 99;
+
+/// The table `weftstub`. The kernel removes it with the plugin's socket, also after a crash.
+pub(super) struct Redirection {
+    connection: Connection,
+    /// The mark of the stub's own queries. A container may set marks too, so it is a secret.
+    pub(super) mark: u32,
+}
+
+impl Redirection {
+    /// Redirects to these addresses for UDP and TCP, in the namespace of this thread.
+    pub(super) fn create([udp, tcp]: [SocketAddr; 2]) -> Result<Self> {
+        let [a, b, c, ..] = RandomState::new().hash_one(udp).to_ne_bytes();
+        let mark = u32::from_ne_bytes([a, b, c, 1]);
+        let output = [(UDP, udp), (TCP, tcp)]
+            .map(|(protocol, stub)| query(protocol).mark_not(mark).dnat_to_port(stub));
+        let mut table = Table::default();
+        table.add_chain("output", Hook::Output.nat(DNAT - 1, output.into()));
+        table.add_chain("input", real_ports());
+
+        let mut connection = Connection::open(id("weftstub"));
+        // Linux before 5.12 has no owned tables. There, a crash leaves it until the next start.
+        if connection.create_transient(&table).is_err() {
+            connection.converge(|found| Table::plan(Some(&table), found, WHAT, "to the stub"))?;
+        }
+        forget_clients();
+        Ok(Self { connection, mark })
+    }
+
+    /// Removes it. This thread must be in its namespace.
+    pub(super) fn remove(mut self) -> Result<()> {
+        self.connection.remove()?;
+        forget_clients();
+        Ok(())
+    }
+}
+
+/// The tables that outlast the plugin, in the namespace of this thread.
+pub(super) struct Tables(Session);
+
+impl Tables {
+    pub(super) fn open() -> Self {
+        Self(Session::open())
+    }
+
+    /// Returns whether the container has DNS servers of its own, as this or an earlier call says.
+    /// Docker reveals those of its own configuration only when it creates an endpoint.
+    pub(super) fn remember_servers(&self, has_servers: bool) -> Result<bool> {
+        let mut connection = self.0.connect(id("weftservers"));
+        let empty = Table::default();
+        connection.converge(|found| {
+            let desired = Some(&empty).filter(|_| has_servers || found.is_some());
+            Table::plan(desired, found, WHAT, "own servers")
+        })?;
+        Ok(!connection.is_absent())
+    }
+
+    /// Sets whether the queries that would reach Docker's resolver go to the router's server.
+    pub(super) fn confine(&self, is_confined: bool) -> Result<()> {
+        let table = confinement(is_confined);
+        // Once there, the table stays with the setting, because it drops what that would admit.
+        let changes = self.0.connect(id("weftdns")).converge(|found| {
+            let desired = Some(&table).filter(|_| is_confined || found.is_some());
+            Table::plan(desired, found, WHAT, "to the router")
+        })?;
+        if is_confined {
+            std::fs::write(ROUTE_LOCALNET, "1")
+                .with_context(|| format!("cannot write {ROUTE_LOCALNET}"))?;
+        }
+        if !changes.is_empty() {
+            forget_clients();
+        }
+        Ok(())
+    }
+}
+
+fn confinement(is_confined: bool) -> Table {
+    let mut table = Table::default();
+    let from_outside = || Rule::new("loopback").iifname_not("lo");
+    let loopback = vec![
+        from_outside().ip_daddr(LOOPBACK).counter().drop(),
+        from_outside().ip_saddr(LOOPBACK).counter().drop(),
+    ];
+    table.add_chain("prerouting", Hook::Prerouting.filter(RAW, loopback));
+    if is_confined {
+        let output = [UDP, TCP].map(|protocol| query(protocol).dnat_to(DNS_ADDRESS.into()));
+        let masquerade = Rule::new("query").ip_daddr(DNS_ADDRESS).masquerade();
+        table.add_chain("output", Hook::Output.nat(DNAT, output.into()));
+        table.add_chain("postrouting", Hook::Postrouting.nat(SNAT, vec![masquerade]));
+        table.add_chain("input", real_ports());
+    }
+    table
+}
+
+fn query(protocol: u8) -> RuleBuilder {
+    let rule = Rule::new("query").ip_daddr(RESOLVER);
+    rule.l4proto(protocol).dport(DNS_PORT)
+}
+
+/// Closes the ports on which Docker's resolver really listens, which would be a way around.
+fn real_ports() -> Chain {
+    let rule = Rule::new("Docker's resolver").ip_daddr(RESOLVER);
+    let rule = rule.ct_status_not(status::DNAT).counter().drop();
+    Hook::Input.filter(0, vec![rule])
+}
+
+/// Deletes the conntrack entries of UDP clients. A socket that stays open, as nginx's does, would
+/// keep its old resolver.
+fn forget_clients() {
+    let is_stale =
+        |flow: &Flow| flow.protocol == UDP && flow.destination == (RESOLVER, DNS_PORT).into();
+    if let Err(error) = Conntrack::open().and_then(|entries| entries.delete(is_stale)) {
+        tracing::debug!(%error, "cannot delete the conntrack entries of a container's queries");
+    }
+}
+
+fn id(name: &str) -> TableId {
+    TableId {
+        family: Family::Ipv4,
+        name: name.to_owned(),
+        what: WHAT,
+    }
+}

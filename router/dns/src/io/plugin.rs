@@ -1,0 +1,71 @@
+//! Answers `weft-docker`, which receives the queries of Docker's containers and passes foreign
+//! names to Docker's resolver. No verdict waits for anything, so one connection serves all
+//! containers in order.
+
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::{UnixListener, UnixStream};
+use weft_api::{DNS_FRAME_LIMIT, DnsQuestion, DnsVerdict};
+
+use super::serve::{awaits_names, reply};
+use super::{PAUSE, Shared, upstream};
+use crate::{Reply, Transport};
+
+/// Serves the plugin's connections. Never returns.
+pub(super) async fn serve(listener: &UnixListener, shared: &Arc<Shared>) {
+    loop {
+        match listener.accept().await {
+            Ok((stream, _)) => drop(tokio::spawn(serve_connection(stream, Arc::clone(shared)))),
+            // After `EMFILE` the listener stays readable, so an immediate retry would spin.
+            Err(_) => tokio::time::sleep(PAUSE).await,
+        }
+    }
+}
+
+async fn serve_connection(stream: UnixStream, shared: Arc<Shared>) -> io::Result<()> {
+    let mut stream = BufReader::new(stream);
+    loop {
+        let length = stream.read_u32().await?;
+        if length > DNS_FRAME_LIMIT {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
+        let mut frame = vec![0; length as usize];
+        stream.read_exact(&mut frame).await?;
+        let question = DnsQuestion::decode(&frame).ok_or(io::ErrorKind::InvalidData)?;
+        let verdict = judge(&shared, &question);
+        stream.write_all(&verdict.encode()).await?;
+    }
+}
+
+fn judge(shared: &Shared, question: &DnsQuestion<'_>) -> DnsVerdict {
+    let mut addresses = question.addresses.iter().copied().map(IpAddr::V4);
+    let Some(sender) = addresses.find(|address| shared.clients().get(*address).is_some()) else {
+        // The container has left its last Weft network.
+        return DnsVerdict::Foreign;
+    };
+    if question.may_wait && awaits_names(shared, sender) {
+        return DnsVerdict::NotYet;
+    }
+
+    let transport = if question.by_tcp {
+        Transport::Tcp
+    } else {
+        Transport::Udp
+    };
+    match reply(shared, sender, question.query, transport) {
+        Reply::Answer(response) => DnsVerdict::Answer(response),
+        // Docker's resolver might forward what this server cannot read.
+        Reply::Ignore => DnsVerdict::Restricted,
+        Reply::Forward => {
+            let is_allowed = |resolver| shared.clients().may_forward(sender, resolver, transport);
+            if upstream::resolvers().into_iter().all(is_allowed) {
+                DnsVerdict::Foreign
+            } else {
+                DnsVerdict::Restricted
+            }
+        }
+    }
+}
