@@ -107,12 +107,14 @@ impl Listed {
         self.is_running() && !is_on(driver) && is_on("bridge")
     }
 
-    /// The container's connections, each with the name of its network.
+    /// The container's connections, each with the name of its network. After a refused `docker
+    /// network connect`, Docker keeps one without an endpoint, which is left out.
     fn connections(&self) -> impl Iterator<Item = (&String, &Connection)> {
         self.network_settings
             .iter()
             .flat_map(|settings| &settings.networks)
             .flatten()
+            .filter(|(_, connection)| !self.is_running() || !connection.endpoint.is_empty())
     }
 
     /// The container's own name. Docker lists it as `/db`, among those of links such as `/web/db`.
@@ -159,10 +161,12 @@ mod tests {
         );
         assert_eq!(compared("exited", "weft", json!({"weft": {}})), None);
         assert_eq!(
-            compared("running", "weft", json!({"bridge": {}})),
+            compared("running", "weft", json!({"bridge": {"EndpointID": "e"}})),
             None,
             "it was moved on purpose"
         );
+        let refused = json!({"bridge": {"EndpointID": "e"}, "weft": {}});
+        assert_eq!(compared("running", "bridge", refused), None);
         assert_eq!(compared("running", "container:db", json!({})), None);
     }
 }

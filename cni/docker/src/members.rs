@@ -319,10 +319,9 @@ impl Container {
 
     /// Whether the container is only on networks with these names.
     pub(crate) fn is_only_on(&self, networks: &BTreeSet<String>) -> bool {
-        self.settings
-            .networks
-            .keys()
-            .all(|name| networks.contains(name))
+        // After a refused `docker network connect`, Docker keeps an entry without an endpoint.
+        let mut all = self.settings.networks.iter();
+        all.all(|(name, connection)| connection.endpoint.is_empty() || networks.contains(name))
     }
 
     /// Returns the paths of the container's network namespace. The first is visible only in
