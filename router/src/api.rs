@@ -63,7 +63,42 @@ pub(crate) struct Call {
     pub(crate) since: Instant,
 }
 
+/// Calls of which none depends on what the host derives from the others, so that they can share
+/// one recomputation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Group {
+    /// The steps by which containers start.
+    Starts,
+    /// Those by which they stop. They must not overtake the link of a start.
+    Stops,
+}
+
 impl Call {
+    /// Returns the group of the call, if it has one.
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "any other call waits for the effects of earlier ones"
+    )]
+    pub(crate) fn group(&self) -> Option<Group> {
+        match self.request {
+            Request::IpamStopped { .. }
+            | Request::IpamAllocate { .. }
+            | Request::IpamClaim { .. }
+            | Request::Attach(_)
+            | Request::CniAdd(_)
+            | Request::DockerAttach(_)
+            | Request::DockerHost
+            | Request::DockerAttachments
+            | Request::Register { .. }
+            | Request::SetNames { .. }
+            | Request::Batch { .. } => Some(Group::Starts),
+            Request::Detach { .. } | Request::CniDel(_) | Request::IpamRelease { .. } => {
+                Some(Group::Stops)
+            }
+            _ => None,
+        }
+    }
+
     /// Whether the call asks for an address, with or without a container link.
     pub(crate) fn takes_an_address(&self) -> bool {
         matches!(
@@ -91,6 +126,7 @@ impl Call {
                 | Request::DockerPorts
                 | Request::CniCheck(_)
                 | Request::IpamLookup { .. }
+                | Request::IpamStopped { .. }
                 | Request::PolicyDrops
                 | Request::PolicyShow
         )

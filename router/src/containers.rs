@@ -47,7 +47,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipnet::{IpNet, Ipv4Net};
-use weft_api::{ApiError, ContainerLabels, Installation, Request, Response};
+use weft_api::{ApiError, ContainerLabels, Installation, Response};
 use weft_fastpath::nat::{Nat, NatTarget};
 use weft_fastpath::vip::DesiredVips;
 use weft_fastpath::{
@@ -208,6 +208,11 @@ impl Containers {
         &self.duplicates
     }
 
+    #[cfg(test)]
+    pub(crate) fn changes(&self) -> &Changes {
+        &self.changes
+    }
+
     pub(crate) fn take_changes(&mut self) -> Changes {
         std::mem::take(&mut self.changes)
     }
@@ -341,6 +346,7 @@ impl Containers {
     /// change of nothing but the default route must not have the whole host computed again.
     fn store(&mut self, new: Attachment) {
         let Some(known) = self.attachments.get_mut(&new.key) else {
+            self.budget.reserve(&new);
             self.attachments.insert(new.key.clone(), new);
             self.changes.any = true;
             return;
@@ -352,29 +358,10 @@ impl Containers {
         *known = new;
     }
 
-    /// Whether a call attaches a connected container again, without new names or labels.
-    pub(crate) fn only_repeats(&self, request: &Request) -> bool {
-        let Request::Attach(attach) = request else {
-            return false;
-        };
-        let known = self.attachments.get(&LinkKey {
-            id: attach.id(),
-            ifname: attach.ifname.clone(),
-        });
-        attach.names.is_empty()
-            && attach.labels.is_empty()
-            && known.is_some_and(|known| known.is_connected)
-    }
-
     /// Returns an attachment if it needs a default route, and can be given one.
     pub(crate) fn lacking_default_route(&self, key: &LinkKey) -> Option<&Attachment> {
         let attachment = self.attachments.get(key)?;
         (attachment.conflicts.is_empty() && attachment.lacks_default_route()).then_some(attachment)
-    }
-
-    /// Whether the kernel, the policies and the record have yet to follow a change.
-    pub(crate) fn has_changed(&self) -> bool {
-        self.changes.any
     }
 
     /// Gives a new container its addresses, its MAC address and, if it has none, its default

@@ -21,7 +21,8 @@
 //! Names and policies are then recomputed, and the results go to the reconciler and to the state
 //! file. After an API call that does more than read, or a new kernel status, this host's desired
 //! state is computed and compared, so their handlers need not mark what they change. Gossip stays
-//! incremental, and so does an attach: `Containers` marks what it changes.
+//! incremental, and so do the calls by which containers start and stop: `Containers` marks what
+//! they change, and those that arrive together share one pass.
 
 mod calls;
 mod config;
@@ -48,7 +49,7 @@ use weft_gossip::{Connected, ConnectionId, Input, MeshConfig, PeerName};
 use weft_ipam::Allocator;
 use weft_sleeve::dataplane::{Counters, Event};
 
-use crate::api::{CALL_LIMIT, Call, CallId, Failure, RETRY_INTERVAL, Reply, done};
+use crate::api::{CALL_LIMIT, Call, CallId, Failure, Group, RETRY_INTERVAL, Reply, done};
 use crate::containers::attachments::LinkKey;
 use crate::containers::{AttachReply, AttachRequest, budget, names};
 use crate::peers::network::{ClusterChanges, Network};
@@ -102,6 +103,10 @@ pub struct Node {
     outputs: VecDeque<Output>,
     /// The time of the latest input that no reconcile pass has seen.
     last_input: Option<Instant>,
+    /// The same for the calls of one group, which need no pass between them.
+    last_in_group: Option<(Group, Instant)>,
+    /// The links to create once the reconciler has the rules of their containers.
+    connects: Vec<Output>,
     has_converged: bool,
 }
 
@@ -157,6 +162,8 @@ impl Node {
             reporter: Reporter::new(now),
             outputs: VecDeque::new(),
             last_input: None,
+            last_in_group: None,
+            connects: Vec::new(),
             has_converged: true,
         }
     }
@@ -282,36 +289,44 @@ impl Node {
 
     /// Executes an API call. The reply is emitted as an [`Output::Reply`].
     pub fn handle_call(&mut self, id: CallId, request: Request, now: Instant) {
-        // A call may allocate an address or admit a container, so it needs the effects of all
-        // earlier inputs. A repeated attach does neither, so many of them share one pass.
-        if !self.local.containers.only_repeats(&request) {
-            self.reconcile();
-        }
-        self.cancel_calls_undone_by(&request);
-        if matches!(
-            request,
-            Request::PeerAdd { .. } | Request::PeerForget { .. }
-        ) {
-            self.reporter.inputs_changed(now);
-        }
-
         let call = Call {
             id,
             request,
             since: now,
         };
+        // A call may allocate an address or admit a container, so it needs the effects of all
+        // earlier inputs but those of its own group.
+        let group = call.group();
+        let is_other_group = self
+            .last_in_group
+            .is_some_and(|(last, _)| group != Some(last));
+        if self.last_input.is_some() || is_other_group {
+            self.reconcile();
+        }
+        self.cancel_calls_undone_by(&call.request);
+        if matches!(
+            call.request,
+            Request::PeerAdd { .. } | Request::PeerForget { .. }
+        ) {
+            self.reporter.inputs_changed(now);
+        }
+
         self.attempt(call, now);
-        self.last_input = Some(now);
+        match group {
+            Some(group) => self.last_in_group = Some((group, now)),
+            None => self.last_input = Some(now),
+        }
     }
 
     /// Makes one attempt to execute a call, then schedules its reply, queues it for a retry, or
     /// rejects it.
     fn attempt(&mut self, call: Call, now: Instant) {
         let held_before = self.addresses_of(&call.request);
+        let is_repeat = matches!(&call.request, Request::DockerHeartbeat(heartbeat)
+            if self.local.docker.has_had(heartbeat));
         let attempt = self.execute(&call, now);
-        // `Containers` marks what an attach changes.
-        let is_attach = matches!(call.request, Request::Attach(_) | Request::CniAdd(_));
-        if !is_attach && !call.only_reads() {
+        // `Containers` marks what the calls of a group change.
+        if call.group().is_none() && !call.only_reads() && !is_repeat {
             self.updates.compare_host();
         }
         match attempt {
@@ -323,6 +338,7 @@ impl Node {
                 self.defer(Output::Reply(call.id, Ok(response)), grant, now);
             }
             Ok(Success::Applied(pending)) => self.updates.answer_when_applied(call.id, pending),
+            Ok(Success::PassedOn(output @ Output::Connect(..))) => self.connects.push(output),
             Ok(Success::PassedOn(output)) => self.outputs.push_back(output),
             Ok(Success::Stop) => {
                 self.reply_now(call.id, Ok(done()));
@@ -380,19 +396,39 @@ impl Node {
                     AttachRequest::pod(add, self.local.containers.mtu(), &self.local.settings)?;
                 self.begin_attach(call, request, now)
             }
-            request => {
-                let mut calls = Calls {
-                    peers: &mut self.peers,
-                    local: &mut self.local,
-                    updates: &self.updates,
-                    observed: &mut self.observed,
-                    durability: &mut self.durability,
-                    call,
-                    now,
-                };
-                calls.execute(request)
-            }
+            Request::Batch { sequences } => self.execute_batch(call, sequences, now),
+            request => self.calls(call, now).execute(request),
         }
+    }
+
+    fn calls<'a>(&'a mut self, call: &'a Call, now: Instant) -> Calls<'a> {
+        Calls {
+            peers: &mut self.peers,
+            local: &mut self.local,
+            updates: &self.updates,
+            observed: &mut self.observed,
+            durability: &mut self.durability,
+            call,
+            now,
+        }
+    }
+
+    /// Executes each sequence up to its first failure. Names need not wait until the kernel has
+    /// the networks before them, because the reconciler opens a port only behind its rules.
+    fn execute_batch(&mut self, call: &Call, sequences: &[Vec<Request>], now: Instant) -> Attempt {
+        let fits = |one| matches!(one, &Request::Register { .. } | &Request::SetNames { .. });
+        if !sequences.iter().flatten().all(fits) {
+            let text =
+                "a batch may hold only `register` and `set_names`: send other requests alone";
+            return Err(ApiError::usage(text).into());
+        }
+        let mut errors = Vec::new();
+        for sequence in sequences {
+            let mut calls = self.calls(call, now);
+            let failure = sequence.iter().find_map(|one| calls.execute(one).err());
+            errors.push(failure.map(|failure| self.explain(call, failure, now)));
+        }
+        Ok(Success::Saved(Response::Batch(errors)))
     }
 
     /// Asks the reconciler to connect a container. [`Self::reconcile`] saves the new attachment in
@@ -402,13 +438,6 @@ impl Node {
         let link =
             self.local
                 .add_container(call, request, &mut self.peers, &mut self.outputs, now)?;
-        // Send the container's anti-spoofing rules and policies now, so they are applied before its
-        // link is created.
-        if self.local.containers.has_changed() {
-            self.propagate_local_changes(now);
-            self.send_update();
-            self.publish_host_ports(now);
-        }
         Ok(Success::PassedOn(Output::Connect(call.id, Box::new(link))))
     }
 
@@ -449,14 +478,15 @@ impl Node {
             let retry_at = deadline.min(now + RETRY_INTERVAL);
             self.waiting.push((call, retry_at));
         } else {
-            self.reject(&call, failure, now);
+            let error = self.explain(&call, failure, now);
+            self.reply_now(call.id, Err(error));
         }
     }
 
-    /// Replies with an error, whose code says whether the caller should retry.
-    fn reject(&mut self, call: &Call, failure: Failure, now: Instant) {
+    /// Returns the error for a failure. Its code says whether the caller should retry.
+    fn explain(&self, call: &Call, failure: Failure, now: Instant) -> ApiError {
         let is_for_pod = matches!(call.request, Request::CniAdd(_) | Request::CniLease(_));
-        let error = match failure {
+        match failure {
             Failure::Refused(error) => error,
             Failure::InUseHere(address, id) => self.local.containers.in_use(address, id),
             // The container runtime will retry, and succeeds once another pod has released its
@@ -468,8 +498,7 @@ impl Node {
                 "no addresses yet: {}",
                 self.overview(now).waiting_advice(&obstacle)
             )),
-        };
-        self.reply_now(call.id, Err(error));
+        }
     }
 
     /// Rejects waiting calls that `request` supersedes (e.g. an attach followed by a detach), so no
@@ -654,7 +683,8 @@ impl Node {
     /// kernel and disk. Does nothing without a new input. [`Self::poll_output`] calls it, so call
     /// it directly only to read the node's state before polling.
     pub fn reconcile(&mut self) {
-        let Some(now) = self.last_input.take() else {
+        let in_group = self.last_in_group.take().map(|(_, at)| at);
+        let Some(now) = self.last_input.take().max(in_group) else {
             return;
         };
 
@@ -676,6 +706,7 @@ impl Node {
         }
 
         self.send_update();
+        self.outputs.extend(self.connects.drain(..));
         let network = &self.peers.network;
         self.held
             .advance(network, &self.local.policies, &self.updates, now);
@@ -901,7 +932,8 @@ impl Node {
     /// mesh has new outputs.
     fn send_record(&mut self, now: Instant) -> bool {
         if self.updates.needs_host() || self.local.policies.is_changed() {
-            self.publish_host_ports(now);
+            let ports = self.local.host_ports();
+            self.peers.network.mesh.set(&(), ports.as_ref(), now);
         }
         let mesh = &mut self.peers.network.mesh;
         let hash_in_kernel = self.updates.policy_hash();
@@ -914,11 +946,6 @@ impl Node {
             self.peers.addresses.publish_saved(mesh, now);
         }
         mesh.send_record_entries(now)
-    }
-
-    fn publish_host_ports(&mut self, now: Instant) {
-        let ports = self.local.host_ports();
-        self.peers.network.mesh.set(&(), ports.as_ref(), now);
     }
 
     /// Sends the reconciler what has changed since the last update: peers, and this host's links

@@ -81,6 +81,8 @@ pub enum Response {
     PeerName(String),
     /// The result of a CNI `ADD`.
     CniAttached(Box<CniAttached>),
+    /// For each sequence of a batch, the error at which it has stopped, if any.
+    Batch(Vec<Option<ApiError>>),
     /// What the Docker plugin needs to know of the router.
     DockerHost(crate::DockerHost),
     /// Some of this host's attachments.

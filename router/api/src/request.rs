@@ -180,6 +180,12 @@ pub enum Request {
         /// The complete new registration.
         registration: Registration,
     },
+    /// Execute many `Register` and `SetNames` requests as one change of the host. Answered with
+    /// `Response::Batch` once that is on disk.
+    Batch {
+        /// The requests of each container, in order. A failure skips the rest of its sequence.
+        sequences: Vec<Vec<Self>>,
+    },
     /// Connect an endpoint of Docker; sent over the attach socket with descriptors. Answered with
     /// `Response::Addresses`.
     DockerAttach(DockerAttach),

@@ -156,6 +156,7 @@ impl Context<'_> {
             | Response::Removed { .. }
             | Response::PeerName(_)
             | Response::DockerNamespaces(_)
+            | Response::Batch(_)
             | Response::DockerPorts(_)
             | Response::DockerHost(_)
             | Response::Attachments(_)

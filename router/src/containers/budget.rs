@@ -99,6 +99,14 @@ impl Budget {
         self.shares = shares.into_iter().collect();
     }
 
+    /// Holds a new container's room until the next [`Self::allot`].
+    pub(super) fn reserve(&mut self, container: &Attachment) {
+        self.shares.entry(container.mac).or_insert(Share {
+            size: size(container),
+            is_named: false,
+        });
+    }
+
     /// Whether the record has this container.
     pub(super) fn has(&self, container: &Attachment) -> bool {
         self.shares.contains_key(&container.mac)

@@ -95,6 +95,11 @@ impl DockerPlugin {
         };
     }
 
+    /// Whether the last heartbeat was the same.
+    pub(crate) fn has_had(&self, heartbeat: &DockerHeartbeat) -> bool {
+        self.last.as_ref() == Some(heartbeat)
+    }
+
     /// Reports where Docker's networks and containers differ from the router's.
     pub(crate) fn differences(&self) -> impl Iterator<Item = Problem> {
         // The age is measured at the last heartbeat, so a silent plugin confirms no difference.

@@ -113,6 +113,7 @@ impl Calls<'_> {
             Request::Attach(_) | Request::CniAdd(_) | Request::DockerAttach(_) => {
                 reject("only `Node` can attach a container")
             }
+            Request::Batch { .. } => reject("a batch cannot be part of another request"),
             Request::Detach {
                 id,
                 netns,

@@ -68,6 +68,8 @@ pub(crate) struct Events {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub(crate) struct Event {
+    /// What the subject is, such as `container` or `network`.
+    r#type: String,
     action: String,
     actor: Actor,
 }
@@ -94,6 +96,22 @@ impl Event {
             ("connect" | "disconnect", Some(container)) => container,
             _ => self.subject(),
         }
+    }
+
+    /// Whether a network has been created or removed.
+    pub(crate) fn changes_networks(&self) -> bool {
+        self.r#type == "network" && matches!(self.action.as_str(), "create" | "destroy")
+    }
+
+    /// Whether the container joins or leaves a network that may belong to `driver`.
+    pub(crate) fn may_concern(&self, driver: &str) -> bool {
+        let named = self.actor.attributes.get("type");
+        matches!(self.action.as_str(), "connect" | "disconnect")
+            && named.is_none_or(|named| named == driver)
+    }
+
+    pub(crate) fn is_start(&self) -> bool {
+        self.action == "start"
     }
 
     /// The signal that Docker has sent to the container, if this is a `kill` event.

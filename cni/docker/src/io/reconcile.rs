@@ -3,9 +3,10 @@
 //! of containers that exited while this plugin or the router was down. What it finds goes into the
 //! plugin's heartbeats.
 //!
-//! A scan is one full comparison of Docker with the router. Events are read concurrently, because a
-//! scan can wait seconds for Docker, and a container that is stopping must stop being a backend of
-//! VIPs and shared DNS names at once.
+//! A scan is one full comparison of Docker with the router, to which it sends its changes as one
+//! batch. Events are read concurrently, because a scan can wait seconds for Docker, and a container
+//! that is stopping must stop being a backend of VIPs and shared DNS names at once. Those of
+//! containers outside Weft cause no scan.
 //!
 //! An attachment's `netns` is not a path here, but a placeholder made from Docker's endpoint ID
 //! (`driver::netns`).
@@ -16,11 +17,14 @@ use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::Duration;
 
-use anyhow::{Result, bail, ensure};
-use futures_util::future::{join, join_all, try_join_all};
+use anyhow::{Result, bail};
+use futures_util::future::{join_all, join3, try_join_all};
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::{Instant, sleep, timeout_at};
-use weft_api::{ApiError, Attachment, DockerHeartbeat, DockerHost, Request, Response, split_name};
+use weft_api::{
+    ApiError, Attachment, DockerHeartbeat, DockerHost, ErrorCode, Request, Response, split_name,
+};
 
 use super::docker::{Docker, Event};
 use super::heartbeat::Findings;
@@ -33,6 +37,9 @@ use crate::networks::{Network, Networks};
 
 /// Retry interval while Docker or the router is down.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a batch waits for further inspections. Docker blocks that of a starting container,
+/// which must not keep the others closed.
+const BATCH_TIME: Duration = Duration::from_millis(25);
 /// The longest time between two scans, in case an event was lost.
 const SCAN_INTERVAL: Duration = Duration::from_secs(60);
 /// How long Docker's API must fail before the router is told. Single failures are normal: a network
@@ -83,6 +90,12 @@ pub(crate) struct Reconciler {
     outsiders: RefCell<BTreeMap<String, Container>>,
     /// The IDs of the containers that have had no event since they were inspected.
     unchanged: RefCell<BTreeSet<String>>,
+    /// The IDs of the containers whose events cause a scan: those on a Weft network, and those
+    /// that the heartbeat names.
+    watched: RefCell<BTreeSet<String>>,
+    /// The IDs of the other containers that have started, until they are inspected.
+    started: RefCell<BTreeSet<String>>,
+    has_started: Notify,
     /// The images of the containers by their IDs. They stay known if Docker removes them.
     images: RefCell<BTreeMap<String, Rc<Image>>>,
     needs_scan: Notify,
@@ -103,6 +116,9 @@ impl Reconciler {
             inspected: Mutex::default(),
             outsiders: RefCell::default(),
             unchanged: RefCell::default(),
+            watched: RefCell::default(),
+            started: RefCell::default(),
+            has_started: Notify::new(),
             images: RefCell::default(),
             needs_scan: Notify::new(),
         }
@@ -110,7 +126,12 @@ impl Reconciler {
 
     /// Follows Docker, and starts again after each failure. Never returns.
     pub(crate) async fn run(self) {
-        join(self.keep_listening(), self.keep_scanning()).await;
+        join3(
+            self.keep_listening(),
+            self.keep_scanning(),
+            self.keep_checking_outsiders(),
+        )
+        .await;
     }
 
     async fn keep_listening(&self) {
@@ -139,8 +160,39 @@ impl Reconciler {
         loop {
             let event = events.next().await?;
             self.note_stop(&event).await;
-            self.unchanged.borrow_mut().remove(event.container());
+            self.handle_event(&event);
+        }
+    }
+
+    /// Asks for a scan, unless the event is about a container outside Weft.
+    fn handle_event(&self, event: &Event) {
+        let id = event.container();
+        self.unchanged.borrow_mut().remove(id);
+        let mut watched = self.watched.borrow_mut();
+        if event.may_concern(&self.driver) {
+            watched.insert(id.to_owned());
+        }
+        if watched.contains(id) || event.changes_networks() {
             self.needs_scan.notify_one();
+        } else if event.is_start() {
+            self.started.borrow_mut().insert(id.to_owned());
+            self.has_started.notify_one();
+        }
+    }
+
+    /// Asks for a scan when a container starts outside Weft that seems meant for it. The periodic
+    /// scan finds one that Docker fails to describe.
+    async fn keep_checking_outsiders(&self) {
+        loop {
+            self.has_started.notified().await;
+            for id in self.started.take() {
+                if let Ok(container) = self.docker.container(&id).await
+                    && container.left_out(&BTreeSet::new()).is_some()
+                {
+                    self.watched.borrow_mut().insert(id);
+                    self.needs_scan.notify_one();
+                }
+            }
         }
     }
 
@@ -156,10 +208,7 @@ impl Reconciler {
             return;
         }
         entry.stopping_since = Some(Instant::now().into_std());
-        if let Err(error) = self.send_requests(entry).await {
-            let id = event.subject();
-            tracing::debug!(id, %error, "cannot report that a container is stopping");
-        }
+        self.send_requests(vec![entry]).await;
     }
 
     /// Scans at once, and then after Docker's events.
@@ -224,6 +273,8 @@ impl Reconciler {
             networks: Networks::new(&networks, &self.driver, &router),
         };
         let members = self.members(&listed, &scan).await?;
+        let heartbeat = self.network_findings(&networks, &listed, &scan);
+        self.watch(&members, &heartbeat, &listed);
 
         let is_complete = self.register_all(&members, &scan).await;
         let outsiders = listed
@@ -234,7 +285,6 @@ impl Reconciler {
         let in_use = BTreeSet::from_iter(listed.iter().map(|one| &one.image));
         self.images.borrow_mut().retain(|id, _| in_use.contains(id));
 
-        let heartbeat = self.network_findings(&networks, &listed, &scan);
         let findings = self.container_findings(heartbeat, &scan).await?;
         self.findings.send_replace(findings);
 
@@ -255,6 +305,16 @@ impl Reconciler {
         } else {
             RETRY_INTERVAL
         })
+    }
+
+    /// Follows the events of the containers that a scan has found, and forgets those that are
+    /// gone. One that is newer than the list has caused a further scan.
+    fn watch(&self, members: &Members, heartbeat: &DockerHeartbeat, listed: &[Listed]) {
+        let existing = BTreeSet::from_iter(listed.iter().map(|one| &one.id));
+        let mut watched = self.watched.borrow_mut();
+        watched.retain(|id| existing.contains(id));
+        watched.extend(members.values().cloned());
+        watched.extend(heartbeat.containers.iter().map(|one| one.id.clone()));
     }
 
     async fn attachments(&self) -> Result<Vec<Attachment>> {
@@ -354,6 +414,7 @@ impl Reconciler {
         for container in self.outsiders.borrow().values() {
             if let Some((name, ignored)) = container.left_out(&heartbeat.networks) {
                 heartbeat.ignored_options.insert(name, vec![ignored]);
+                self.watched.borrow_mut().insert(container.id().to_owned());
             }
         }
         Ok(Findings {
@@ -370,66 +431,93 @@ impl Reconciler {
             containers.entry(id).or_default().push(netns);
         }
         let is_member = |id: &String| containers.contains_key(id);
-        self.inspected.lock().await.retain(|id, _| is_member(id));
-        self.unchanged.borrow_mut().retain(is_member);
+        let mut known = Vec::new();
+        // The inspections run concurrently, because Docker blocks that of a starting container.
+        let mut inspections = FuturesUnordered::new();
+        {
+            let mut inspected = self.inspected.lock().await;
+            let mut unchanged = self.unchanged.borrow_mut();
+            inspected.retain(|id, _| is_member(id));
+            unchanged.retain(is_member);
+            for (&id, endpoints) in &containers {
+                // The ID enters `unchanged` before the inspection, so that an event in the
+                // meantime removes it again.
+                let has_changed = unchanged.insert(id.clone());
+                let entry = inspected.get(id).filter(|_| !has_changed);
+                if entry.is_some_and(|entry| has_all(&entry.container, endpoints)) {
+                    known.push((id, None));
+                } else {
+                    inspections.push(async move { (id, self.inspect(id, scan).await) });
+                }
+            }
+        }
 
-        // The attempts run concurrently, because Docker blocks the inspection of a starting
-        // container.
-        let attempts = containers.iter().map(async |(id, endpoints)| {
-            let Err(error) = self.register(id, endpoints, scan).await else {
-                return true;
-            };
-            let error = format!("{error:#}");
-            tracing::debug!(id, error, "cannot register a container yet");
-            self.unchanged.borrow_mut().remove(*id);
-            false
-        });
-        let results = join_all(attempts).await;
-        results.into_iter().all(|succeeded| succeeded)
+        let mut batch = known;
+        let mut registered = BTreeSet::new();
+        while !batch.is_empty() || !inspections.is_empty() {
+            let ready = inspections.by_ref().take_until(sleep(BATCH_TIME));
+            for (id, result) in ready.collect::<Vec<_>>().await {
+                match result {
+                    Ok(container) => batch.push((id, Some(container))),
+                    Err(error) => {
+                        let error = format!("{error:#}");
+                        tracing::debug!(id, error, "cannot inspect a container yet");
+                    }
+                }
+            }
+            if !batch.is_empty() {
+                let batch = std::mem::take(&mut batch);
+                registered.append(&mut self.register(batch, &containers, scan).await);
+            }
+        }
+        let mut unchanged = self.unchanged.borrow_mut();
+        unchanged.retain(|id| registered.contains(id));
+        registered.len() == containers.len()
     }
 
-    /// Sends the router what it lacks about a container, which has at least these `endpoints`.
-    async fn register(&self, id: &str, endpoints: &[&String], scan: &Scan<'_>) -> Result<()> {
-        let has_all = |container: &Container| endpoints.iter().all(|one| container.has(one));
-        // The ID enters `unchanged` before the inspection, so that an event in the meantime removes
-        // it again.
-        let has_changed = self.unchanged.borrow_mut().insert(id.to_owned());
-        let is_known = {
-            let inspected = self.inspected.lock().await;
-            inspected
-                .get(id)
-                .is_some_and(|entry| has_all(&entry.container))
-        };
-        let mut fresh = None;
+    /// Sends the router what it lacks about these containers, some of which have a new
+    /// description. Returns the IDs of those whose `endpoints` it now knows completely.
+    async fn register(
+        &self,
+        batch: Vec<(&String, Option<Container>)>,
+        endpoints: &BTreeMap<&String, Vec<&String>>,
+        scan: &Scan<'_>,
+    ) -> BTreeSet<String> {
+        // While its inspection was blocked, a container may have joined further networks.
+        let has_joined = batch.iter().any(|(id, fresh)| {
+            let joined = |one: &Container| one.weft_connections(&scan.networks).len();
+            fresh.as_ref().map_or(0, joined) > endpoints[id].len()
+        });
         let mut later = None;
-        if has_changed || !is_known {
-            let container = self.inspect(id, scan).await?;
-            // While the inspection was blocked, the container may have joined further networks.
-            if container.weft_connections(&scan.networks).len() > endpoints.len() {
-                later = Some(self.attachments().await?);
-            }
-            fresh = Some(container);
+        if has_joined {
+            let Ok(attachments) = self.attachments().await else {
+                return BTreeSet::new();
+            };
+            later = Some(attachments);
         }
-
-        let mut inspected = self.inspected.lock().await;
-        if let Some(container) = fresh {
-            match inspected.get_mut(id) {
-                Some(entry) => entry.refresh(container),
-                None => drop(inspected.insert(id.to_owned(), Inspected::new(container))),
-            }
-        }
-        let Some(entry) = inspected.get_mut(id) else {
-            bail!("the container is not inspected");
-        };
         let later = later.as_deref().map(by_netns);
         let attachments = later.as_ref().unwrap_or(&scan.attachments);
-        entry.handle_scan(attachments, &scan.networks, Instant::now().into_std());
-        self.send_requests(entry).await?;
-        ensure!(
-            has_all(&entry.container),
-            "Docker does not list an endpoint"
-        );
-        Ok(())
+
+        let mut inspected = self.inspected.lock().await;
+        let ids = BTreeSet::from_iter(batch.iter().map(|(id, _)| *id));
+        for (id, fresh) in batch {
+            let Some(container) = fresh else { continue };
+            match inspected.get_mut(id) {
+                Some(entry) => entry.refresh(container),
+                None => drop(inspected.insert(id.clone(), Inspected::new(container))),
+            }
+        }
+        let mut entries = Vec::new();
+        let mut listed = Vec::new();
+        for (id, entry) in inspected.iter_mut().filter(|(id, _)| ids.contains(id)) {
+            entry.handle_scan(attachments, &scan.networks, Instant::now().into_std());
+            listed.push(has_all(&entry.container, &endpoints[id]).then(|| id.clone()));
+            entries.push(entry);
+        }
+        let accepted = self.send_requests(entries).await;
+        let results = listed.into_iter().zip(accepted);
+        let complete = results.filter_map(|(id, is_accepted)| id.filter(|_| is_accepted));
+        complete.collect()
     }
 
     async fn inspect(&self, id: &str, scan: &Scan<'_>) -> Result<Container> {
@@ -446,16 +534,71 @@ impl Reconciler {
         Ok(container)
     }
 
-    async fn send_requests(&self, entry: &mut Inspected) -> Result<(), ApiError> {
-        let mut requests = entry.requests(Instant::now().into_std());
-        // The container goes on once its first interface is open, so the others are named before.
-        requests.sort_by_key(|request| {
-            matches!(request, Request::SetNames { id, .. } if self.host.sandboxes().is_first(id))
-        });
-        for request in requests {
-            self.host.call(request.clone()).await?;
-            entry.handle_accepted(&request);
+    /// Sends the requests of these containers as one batch. Returns for each whether the router
+    /// has accepted them all.
+    async fn send_requests(&self, entries: Vec<&mut Inspected>) -> Vec<bool> {
+        let mut accepted = vec![true; entries.len()];
+        let mut senders = Vec::new();
+        let mut sequences = Vec::new();
+        for (at, entry) in entries.into_iter().enumerate() {
+            let mut requests = entry.requests(Instant::now().into_std());
+            // The container goes on once its first interface is open, so the others are named
+            // before.
+            requests.sort_by_key(|request| {
+                matches!(request, Request::SetNames { id, .. } if self.host.sandboxes().is_first(id))
+            });
+            if !requests.is_empty() {
+                senders.push((at, entry));
+                sequences.push(requests);
+            }
         }
-        Ok(())
+        if sequences.is_empty() {
+            return accepted;
+        }
+
+        let errors = self.send_batch(&sequences).await;
+        for (((at, entry), requests), error) in senders.into_iter().zip(&sequences).zip(errors) {
+            if let Some(error) = error {
+                let id = entry.container.id();
+                tracing::debug!(id, %error, "cannot register a container yet");
+                accepted[at] = false;
+            } else {
+                requests.iter().for_each(|one| entry.handle_accepted(one));
+            }
+        }
+        accepted
     }
+
+    /// Returns the error, if any, at which each sequence has stopped.
+    async fn send_batch(&self, sequences: &[Vec<Request>]) -> Vec<Option<ApiError>> {
+        let batch = Request::Batch {
+            sequences: sequences.to_vec(),
+        };
+        let error = match self.host.call(batch).await {
+            Ok(Response::Batch(errors)) if errors.len() == sequences.len() => return errors,
+            Ok(_) => ApiError::failed("unexpected response of the router"),
+            Err(error) => error,
+        };
+        if error.code != ErrorCode::Usage {
+            return vec![Some(error); sequences.len()];
+        }
+        // The batch is too large, or the router is of version 0.2, which lacks the verb.
+        let mut errors = Vec::new();
+        for sequence in sequences {
+            let mut error = None;
+            for request in sequence {
+                error = self.host.call(request.clone()).await.err();
+                if error.is_some() {
+                    break;
+                }
+            }
+            errors.push(error);
+        }
+        errors
+    }
+}
+
+/// Whether Docker's description of a container has all these endpoints.
+fn has_all(container: &Container, endpoints: &[&String]) -> bool {
+    endpoints.iter().all(|one| container.has(one))
 }

@@ -13,8 +13,9 @@ fn repeated_attaches_share_one_write_and_leave_the_rest_of_the_host_alone() {
     for (call, id) in (100..).zip(ids) {
         let request = Request::Attach(attach(id));
         bench.node.handle_call(CallId(call), request, bench.now);
-        assert!(!bench.node.updates.needs_host() && !bench.node.local.containers.has_changed());
     }
+    let changes = bench.node.local.containers.changes();
+    assert!(!bench.node.updates.needs_host() && !changes.any);
     assert_eq!(
         words(&bench.drain()),
         ["attach", "attach", "attach", "attach", "persist"]

@@ -126,6 +126,67 @@ fn a_container_starts_on_a_private_network_only_once_the_kernel_enforces_it() {
     assert!(is_open(&bench));
 }
 
+fn count_updates(outputs: &[Output]) -> usize {
+    let is_update = |output: &&Output| matches!(output, Output::KernelUpdate(_));
+    outputs.iter().filter(is_update).count()
+}
+
+#[test]
+fn a_batch_is_one_update_and_a_failure_keeps_only_its_own_container_closed() {
+    let mut bench = Bench::new();
+    let ids = ["c0", "c1", "c2"];
+    for id in ids {
+        attach_endpoint(&mut bench, id);
+        bench.call(register(id, true));
+    }
+    bench.quiet();
+
+    let mut sequences = Vec::from(ids.map(|id| vec![register(id, true), set_name(id, id)]));
+    sequences[1][0] = register("gone", true);
+    let call = bench.call(Request::Batch { sequences });
+    let outputs = bench.quiet();
+    assert_eq!(count_updates(&outputs), 1);
+    let errors = outputs.iter().find_map(|output| {
+        let Output::Reply(id, Ok(Response::Batch(errors))) = output else {
+            return None;
+        };
+        (*id == call).then(|| Vec::from_iter(errors.iter().map(Option::is_some)))
+    });
+    assert_eq!(errors.unwrap(), [false, true, false]);
+    let enforcement = bench.node.desired_host().enforcement;
+    assert_eq!(enforcement.permits().unwrap().ports.len(), 2);
+
+    let sequences = vec![vec![set_name("c1", "c1"), Request::Stop]];
+    bench.call(Request::Batch { sequences });
+    let outputs = bench.quiet();
+    assert_eq!((words(&outputs), count_updates(&outputs)), (vec!["no"], 0));
+}
+
+#[test]
+fn starts_that_arrive_together_share_one_update_which_no_stop_overtakes() {
+    let mut bench = Bench::new();
+    bench.attached("early");
+    let starts = ["a", "b", "c"].map(|id| Request::Attach(attach(id)));
+    let stops = ["a", "b"].map(|id| Request::Detach {
+        id: Some(id.into()),
+        netns: String::new(),
+        netns_inode: None,
+    });
+    for (call, request) in (100..).zip(starts.into_iter().chain(stops)) {
+        bench.node.handle_call(CallId(call), request, bench.now);
+    }
+    let outputs = bench.drain();
+    assert_eq!(count_updates(&outputs), 2);
+    let mut steps = words(&outputs);
+    steps.retain(|word| *word != "persist");
+    assert_eq!(steps, ["attach", "attach", "attach", "detach"]);
+    let is_job = |one: &&Output| matches!(one, Output::KernelUpdate(_) | Output::Connect(..));
+    assert!(matches!(
+        outputs.iter().find(is_job),
+        Some(Output::KernelUpdate(_))
+    ));
+}
+
 #[test]
 fn a_container_that_may_have_an_egress_ip_is_held_until_it_has_its_names() {
     let mut bench = Bench::new();
