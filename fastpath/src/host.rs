@@ -19,6 +19,7 @@ use crate::names::BridgeName;
 use crate::subnets::NextHop;
 
 mod capacity;
+mod guards;
 pub(crate) mod io;
 pub(crate) mod routes;
 mod settings;

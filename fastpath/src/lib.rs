@@ -38,7 +38,9 @@
 //! - `error`, `problem`: errors, and the problems that `weft status` reports with a remedy
 //! - `checksum`, `uplink`, `names`: the IP checksum, uplink ports, and names
 //! - `pipeline`: all hooks, priorities, marks, labels and routing rules, in order
+//! - `tracked`: the difference between desired and observed objects
 //! - `io/`: netlink sockets, routes, `/proc/sys` and ioctls, for all features
+//! - `routing/`: routes and routing rules, and their one writer
 //! - `drops/`: the counters of dropped packets, by reason and by container
 //! - `multicast/`: IGMP and MLD, by which the router learns the groups of its containers
 //! - `vxlan/`: the settings of the VXLAN devices, and path probes
@@ -73,7 +75,9 @@ pub mod native;
 pub mod pipeline;
 pub mod policy;
 pub mod problem;
+mod routing;
 mod subnets;
+mod tracked;
 pub mod uplink;
 pub mod vip;
 pub mod vxlan;

@@ -254,12 +254,17 @@ pub(crate) fn route_marks_of(bridge: &BridgeName) -> u32 {
     MARKS_OF_ROUTES | hash_of(bridge)
 }
 
-/// The first byte of the number of a bridge's routing table against leaks.
+/// The first byte of the numbers of a bridge's routing tables for the used parts of its ranges.
 pub(crate) const LEAK_TABLES: u8 = 0x78;
 
-/// Returns the number of that table.
+/// Returns the number of the table against leaks.
 pub(crate) fn leak_routes_of(bridge: &BridgeName) -> u32 {
     u32::from(LEAK_TABLES) << 24 | hash_of(bridge)
+}
+
+/// Returns the number of the table that precedes a VPN's.
+pub(crate) fn vpn_routes_of(bridge: &BridgeName) -> u32 {
+    leak_routes_of(bridge) + 1
 }
 
 /// Returns the second byte of a bridge's marks, which lets two clusters share a host.

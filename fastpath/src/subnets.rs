@@ -16,7 +16,7 @@
 pub(crate) mod forwarding;
 pub(crate) mod io;
 mod overlaps;
-mod overtaking;
+pub(crate) mod overtaking;
 pub(crate) mod routing;
 pub(crate) mod rules;
 

@@ -5,10 +5,8 @@ mod affecting;
 mod close_wait;
 #[expect(clippy::wildcard_enum_match_arm, reason = "newer kernels send more")]
 mod inspector;
-mod leaks;
 mod named;
 mod neighbours;
-mod ranges;
 mod trial;
 mod trusted;
 mod underlay;
@@ -20,21 +18,27 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::address::AddressScope;
+use netlink_packet_route::route::{RouteAttribute, RouteType};
 use tokio::time::Instant;
 use weft_problem::Problem;
 
 use super::capacity::{self, NeighbourTable};
 use super::routes::Overlap;
 use super::settings::{MARK_IS_VALID, Nics, Setting, needed};
-use super::{Needs, routes as check};
+use super::{Needs, guards, routes as check};
 use crate::error::Error;
 use crate::firewall::leaks::LeakFilter;
 use crate::io::netlink::{Kernel, all};
 use crate::io::{routes, settings, sys};
 use crate::link::io::{apply, observe};
 use crate::names::BridgeName;
+use crate::pipeline::{leak_routes_of, route_marks_of, vpn_routes_of};
+use crate::routing::io::{RouteSet, rules};
+use crate::routing::{Owner, RoutingRule};
 use crate::subnets::forwarding::Forwarding;
+use crate::subnets::overtaking::Overtaking;
 use crate::subnets::routing::HostRouting;
+use crate::tracked::Tracked;
 use affecting::affecting;
 
 pub use inspector::Inspector;
@@ -45,9 +49,14 @@ pub struct Prerequisites {
     pub(crate) kernel: Kernel,
     /// The host's NICs, as of the last dump of addresses and routes.
     nics: Nics,
-    /// Whether `guard_ranges` has removed the routes that earlier runs left for other container
-    /// ranges. The kernel walks all routes for that, so it is done only once.
-    has_pruned_ranges: bool,
+    /// The routes and rules of `guards`.
+    ranges: RouteSet,
+    leaks: RouteSet,
+    past_vpns: RouteSet,
+    /// Whether `ranges` has been compared with the kernel since it last changed.
+    has_compared_ranges: bool,
+    /// For each range, the tables of VPNs that overlap it, and where the first one's rule is.
+    vpns: BTreeMap<IpNet, (BTreeSet<u32>, Overtaking)>,
     /// The interfaces that `underlay` has left out, each with the reason that it has logged.
     skipped: BTreeMap<String, &'static str>,
     neighbours: NeighbourTable,
@@ -57,10 +66,14 @@ pub struct Prerequisites {
 impl Prerequisites {
     pub(crate) fn new(bridge: BridgeName, kernel: Kernel) -> Self {
         Self {
+            ranges: RouteSet::new(&bridge, Owner::Metrics(route_marks_of(&bridge))),
+            leaks: RouteSet::new(&bridge, Owner::TableAfterMain(leak_routes_of(&bridge))),
+            past_vpns: RouteSet::new(&bridge, Owner::Table(vpn_routes_of(&bridge))),
+            has_compared_ranges: false,
+            vpns: BTreeMap::new(),
             bridge,
             kernel,
             nics: Nics::default(),
-            has_pruned_ranges: false,
             skipped: BTreeMap::new(),
             neighbours: NeighbourTable::default(),
             neighbours6: NeighbourTable::default(),
@@ -83,11 +96,19 @@ impl Prerequisites {
     /// # Errors
     /// Fails if a netlink request times out, or the kernel rejects a route.
     pub async fn guard_ranges(&mut self, needs: &Needs, have_guard: bool) -> Result<(), Error> {
-        ranges::add(&self.kernel, needs).await?;
-        if have_guard && !self.has_pruned_ranges {
-            ranges::retain(&self.kernel, &self.bridge, &needs.ranges).await?;
-            self.has_pruned_ranges = true;
+        let unreachable = |range: &IpNet| guards::unreachable(&self.bridge, *range);
+        let mut routes = Vec::from_iter(needs.ranges.iter().map(unreachable));
+        if self.ranges.bridge_index(&self.kernel).is_some() {
+            routes.extend(guards::halves(needs));
         }
+        // A comparison has the kernel walk all routes, of which a host may have a million.
+        let desired = Tracked::from_iter(routes.clone());
+        self.has_compared_ranges &= self.ranges.desires(&desired);
+        if self.has_compared_ranges || !have_guard {
+            return self.ranges.add_routes(&self.kernel, desired).await;
+        }
+        self.ranges.converge(&self.kernel, routes).await?;
+        self.has_compared_ranges = true;
         Ok(())
     }
 
@@ -96,20 +117,73 @@ impl Prerequisites {
     ///
     /// # Errors
     /// Fails if a netlink request times out, or the kernel rejects a route.
-    pub async fn guard_until_launch(&self, prefixes: &BTreeSet<IpNet>) -> Result<(), Error> {
-        ranges::add_unreachable(&self.kernel, &self.bridge, prefixes).await
+    pub async fn guard_until_launch(&mut self, prefixes: &BTreeSet<IpNet>) -> Result<(), Error> {
+        let unreachable = |prefix: &IpNet| guards::unreachable(&self.bridge, *prefix);
+        let routes = prefixes.iter().map(unreachable).collect();
+        self.ranges.add_routes(&self.kernel, routes).await
     }
 
     /// Has routing refuse what the leak filter drops.
     ///
     /// # Errors
     /// Fails if a netlink request times out, or the kernel rejects a route or a rule.
-    pub async fn guard_leaks(&self, filter: &LeakFilter) -> Result<(), Error> {
-        leaks::converge(&self.kernel, &self.bridge, filter).await
+    pub async fn guard_leaks(&mut self, filter: &LeakFilter) -> Result<(), Error> {
+        let desired = guards::against_leaks(&self.bridge, filter);
+        match self.leaks.converge(&self.kernel, desired).await {
+            // A kernel without policy routing has only the leak filter.
+            Err(error) if error.is(&[libc::EOPNOTSUPP]) => Ok(()),
+            result => result,
+        }
     }
 
-    /// Removes the routes of both guards, and resets the sysctls that Weft has set.
-    pub(crate) async fn teardown(&self) -> Result<(), Error> {
+    /// Gets the used parts of each range past the routing rule of a VPN that would take them. The
+    /// tables of VPNs are read only if routes or rules `have_changed`.
+    ///
+    /// # Errors
+    /// Fails if a netlink request times out, or the kernel rejects a route or a rule.
+    pub async fn pass_vpns(&mut self, needs: &Needs, have_changed: bool) -> Result<(), Error> {
+        let all = rules(&self.kernel).await?;
+        let has_bridge = self.past_vpns.bridge_index(&self.kernel).is_some();
+        let mut desired = Vec::new();
+        for range in &needs.ranges {
+            let (tables, overtaking) = self.vpns.entry(*range).or_default();
+            if have_changed {
+                *tables = vpn_tables(*range, &all)?;
+            }
+            let found = guards::find_vpn(*range, &all, tables);
+            overtaking.follow(found, Instant::now().into_std());
+            if let Some(vpn) = overtaking.gap().filter(|_| has_bridge) {
+                desired.extend(guards::past_vpn(needs, *range, vpn, &all));
+            }
+        }
+        self.past_vpns.converge(&self.kernel, desired).await
+    }
+
+    /// Describes the routes, routing rules and sysctls that the router would change.
+    ///
+    /// # Errors
+    /// Fails if a netlink request fails or times out.
+    pub async fn plan(&self, needs: &Needs) -> Result<Vec<String>, Error> {
+        let mut lines = Vec::new();
+        for set in [&self.ranges, &self.leaks, &self.past_vpns] {
+            lines.extend(set.plan(&self.kernel).await?);
+        }
+        let found = affecting(&self.kernel, needs).await?;
+        for address in check::missing(needs, &found) {
+            lines.push(format!("add the route to {}", address.trunc()));
+        }
+        for setting in needed(needs, &self.nics) {
+            if setting.is_managed && wrong_value(&setting).is_some() {
+                let name = setting.name();
+                lines.push(format!("set the sysctl {name} to {}", setting.good[0]));
+            }
+        }
+        Ok(lines)
+    }
+
+    /// Removes the routes of all guards, and resets the sysctls that Weft has set.
+    pub(crate) async fn teardown(&mut self) -> Result<(), Error> {
+        self.past_vpns.converge(&self.kernel, []).await?;
         self.guard_leaks(&LeakFilter::default()).await?;
         close_wait::restore(&self.kernel).await?;
         for nic in settings::interfaces() {
@@ -118,7 +192,7 @@ impl Prerequisites {
                 settings::write(&self.kernel, &path, 0).await?;
             }
         }
-        ranges::retain(&self.kernel, &self.bridge, &BTreeSet::new()).await
+        self.ranges.converge(&self.kernel, []).await
     }
 
     /// Restores the bridge's missing routes, and reports foreign routes and routing rules that
@@ -299,12 +373,8 @@ impl Prerequisites {
     }
 
     /// Corrects one sysctl if the router manages it. Returns a problem if its value stays wrong.
-    /// One that cannot be read, such as that of a missing interface, is skipped.
     async fn keep_setting(&self, setting: &Setting) -> Option<Problem> {
-        let value = settings::read(&setting.path)?;
-        if setting.good.contains(&value) {
-            return None;
-        }
+        let value = wrong_value(setting)?;
         if setting.is_managed {
             let to = setting.good[0];
             let written = settings::write(&self.kernel, &setting.path, to).await;
@@ -320,6 +390,30 @@ impl Prerequisites {
         }
         Some(setting.problem(value))
     }
+}
+
+/// Returns the value of a sysctl, unless it is acceptable, or cannot be read, like that of a missing
+/// interface.
+fn wrong_value(setting: &Setting) -> Option<i32> {
+    settings::read(&setting.path).filter(|value| !setting.good.contains(value))
+}
+
+/// Returns the tables of VPNs that have a route into a range.
+fn vpn_tables(range: IpNet, all: &[RoutingRule]) -> Result<BTreeSet<u32>, Error> {
+    let mut tables = BTreeSet::from_iter(guards::vpn_rules(range, all).map(|rule| rule.table));
+    if tables.is_empty() {
+        return Ok(tables);
+    }
+    let mut found = routes::dump_matching(|route| {
+        tables.contains(&route.table) && check::overlap(range, route.destination)
+    })?;
+    // A table that discards packets is a decision of the administrator, which stays in force.
+    found.retain(|route| route.header.kind == RouteType::Unicast);
+    tables.retain(|table| {
+        let table = RouteAttribute::Table(*table);
+        found.iter().any(|route| route.attributes.contains(&table))
+    });
+    Ok(tables)
 }
 
 fn is_link_local6(address: IpNet) -> bool {

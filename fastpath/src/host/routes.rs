@@ -2,7 +2,7 @@
 //! container traffic.
 //!
 //! A route that *covers* a whole range says no more than a default route: the bridge beats it
-//! (`io/ranges.rs`). Any other overlap is a warning. Only a route lookup makes an error of either.
+//! (`guards.rs`). Any other overlap is a warning. Only a route lookup makes an error of either.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

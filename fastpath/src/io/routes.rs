@@ -214,19 +214,6 @@ pub(crate) fn follows_main(table: u32) -> bool {
     table % 256 > u32::from(RouteHeader::RT_TABLE_MAIN)
 }
 
-/// Returns the routes that match the table and the protocol of `filter`. The kernel skips the
-/// others, which may be many.
-pub(crate) async fn dump_filtered(filter: RouteMessage) -> Result<Vec<RouteMessage>, Error> {
-    let kernel = Kernel::strict()?;
-    let mut request = kernel.handle.route().dump();
-    *request.message_mut() = filter;
-    match all("routes", "list", || request.clone().execute()).await {
-        // A table exists only once it has had a route.
-        Err(error) if error.is(&[libc::ENOENT]) => Ok(Vec::new()),
-        found => found,
-    }
-}
-
 fn skim(
     family: AddressFamily,
     choose: impl Fn(RouteKey) -> Skim,

@@ -1,9 +1,10 @@
 //! Traffic control (tc): the `clsact` qdisc of an interface, and classic BPF filters on its hooks.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use netlink_packet_core::{
-    DefaultNla, Emitable as _, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL,
+    DefaultNla, Emitable as _, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, Nla as _,
 };
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::tc::{
@@ -14,6 +15,7 @@ use netlink_packet_route::tc::{
 
 use super::netlink::{Kernel, ask, retry_while_busy};
 use crate::error::Error;
+use crate::tracked::Object;
 
 const CLSACT: &str = "clsact";
 /// The handle of an `ingress` or a `clsact` qdisc. An interface can have only one of the two.
@@ -36,10 +38,20 @@ pub(crate) enum Qdisc {
 }
 
 /// A hook of the `clsact` qdisc.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Hook {
     Ingress,
     Egress,
+}
+
+impl Hook {
+    fn parent(self) -> TcHandle {
+        let minor = match self {
+            Self::Ingress => TcHandle::MIN_INGRESS,
+            Self::Egress => TcHandle::MIN_EGRESS,
+        };
+        TcHandle::new(HANDLE.major, minor)
+    }
 }
 
 /// A filter. Its hook, priority and handle identify it on an interface.
@@ -52,6 +64,50 @@ pub(crate) struct Filter {
     /// The index of the interface to which matching frames go. Without one, the program returns
     /// the verdict.
     pub(crate) redirect: Option<u32>,
+}
+
+/// A [`Filter`] of a known priority, as the kernel lists it.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct Listed {
+    hook: Hook,
+    pub(crate) handle: u32,
+    /// The attribute with its instructions.
+    program: Option<DefaultNla>,
+}
+
+impl From<Filter> for Listed {
+    fn from(filter: Filter) -> Self {
+        Self {
+            hook: filter.hook,
+            handle: filter.handle,
+            program: options(filter).iter().find_map(program),
+        }
+    }
+}
+
+impl Object for Listed {
+    type Key = (Hook, u32);
+
+    fn key(&self) -> Self::Key {
+        (self.hook, self.handle)
+    }
+}
+
+impl fmt::Display for Listed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let hook = match self.hook {
+            Hook::Ingress => "ingress",
+            Hook::Egress => "egress",
+        };
+        write!(f, "{hook} tc filter {:#x}", self.handle)
+    }
+}
+
+fn program(option: &TcFilterBpfOption) -> Option<DefaultNla> {
+    match option {
+        TcFilterBpfOption::Other(raw) if raw.kind() == TCA_BPF_OPS => Some(raw.clone()),
+        _ => None,
+    }
 }
 
 /// Returns the qdisc of each interface that has one, by ifindex.
@@ -122,6 +178,33 @@ impl Device<'_> {
         }
     }
 
+    /// Returns the BPF filters with this priority, on both hooks.
+    pub(crate) async fn filters(&self, priority: u16) -> Result<Vec<Listed>, Error> {
+        let mut found = Vec::new();
+        for hook in [Hook::Ingress, Hook::Egress] {
+            let query = self.message(hook.parent(), TcHandle::UNSPEC);
+            let request = RouteNetlinkMessage::GetFilter(query);
+            for row in dump(self.kernel, "tc filters", &request).await? {
+                if let RouteNetlinkMessage::NewFilter(filter) = row
+                    && filter.header.info >> 16 == u32::from(priority)
+                    && filter.attributes.contains(&kind(TcFilterBpf::KIND))
+                {
+                    let options = filter.attributes.iter().flat_map(options_of);
+                    let mut programs = options.filter_map(|option| match option {
+                        TcOption::Bpf(option) => program(option),
+                        _ => None,
+                    });
+                    found.push(Listed {
+                        hook,
+                        handle: filter.header.handle.into(),
+                        program: programs.next(),
+                    });
+                }
+            }
+        }
+        Ok(found)
+    }
+
     /// Returns the indexes of the interfaces to which the `u32` filters of the `ingress` qdisc
     /// redirect; `None` if it has a filter of another kind.
     pub(crate) async fn redirections(&self) -> Result<Option<Vec<u32>>, Error> {
@@ -149,11 +232,7 @@ impl Device<'_> {
     }
 
     fn filter_message(&self, filter: Filter) -> TcMessage {
-        let minor = match filter.hook {
-            Hook::Ingress => TcHandle::MIN_INGRESS,
-            Hook::Egress => TcHandle::MIN_EGRESS,
-        };
-        let mut message = self.message(TcHandle::new(HANDLE.major, minor), filter.handle.into());
+        let mut message = self.message(filter.hook.parent(), filter.handle.into());
         message.header.info = u32::from(filter.priority) << 16 | u32::from(ALL_PROTOCOLS.to_be());
         message.attributes.push(kind(TcFilterBpf::KIND));
         message
@@ -221,15 +300,21 @@ fn redirection(index: u32) -> Vec<u8> {
     list
 }
 
+fn options_of(attribute: &TcAttribute) -> &[TcOption] {
+    match attribute {
+        TcAttribute::Options(options) => options,
+        _ => &[],
+    }
+}
+
 /// Returns the interfaces that the `mirred` actions in an attribute of a `u32` filter name.
 fn targets_of(attribute: &TcAttribute) -> Vec<u32> {
-    let TcAttribute::Options(options) = attribute else {
-        return Vec::new();
-    };
-    let actions = options.iter().filter_map(|option| match option {
-        TcOption::U32(TcFilterU32Option::Action(actions)) => Some(actions),
-        _ => None,
-    });
+    let actions = options_of(attribute)
+        .iter()
+        .filter_map(|option| match option {
+            TcOption::U32(TcFilterU32Option::Action(actions)) => Some(actions),
+            _ => None,
+        });
     let attributes = actions.flatten().flat_map(|action| &action.attributes);
     let options = attributes.filter_map(|attribute| match attribute {
         TcActionAttribute::Options(options) => Some(options),

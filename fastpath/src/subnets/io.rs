@@ -4,7 +4,6 @@
 //! *guard*, which keeps unmarked packets for remote subnets off the default route (see `guard`).
 
 pub(crate) mod forwarding;
-#[expect(clippy::wildcard_enum_match_arm, reason = "newer kernels send more")]
 mod guard;
 #[expect(clippy::wildcard_enum_match_arm, reason = "newer kernels send more")]
 mod observe;
@@ -25,8 +24,8 @@ use crate::io::routes::device_towards;
 use crate::names::BridgeName;
 use crate::nat::Reserved;
 use crate::pipeline::{RULE_MARKED, route_marks_of};
-use crate::vip::VipOwner;
-use crate::vip::io::routes::{self, MarkedRoute};
+use crate::routing::io::RouteSet;
+use crate::routing::{self, Owner, marked};
 use guard::Guard;
 use observe::Interface;
 
@@ -37,8 +36,7 @@ const REPORT_LIMIT: usize = 10;
 pub struct RouteKeeper {
     bridge: BridgeName,
     pub(crate) kernel: Kernel,
-    /// Whether the kernel is known to have no route to an announcer.
-    is_clean: bool,
+    announcers: RouteSet,
     guard: Guard,
     /// The interfaces and the subnets at the last dump of the routes; `None` if the next call must
     /// dump them.
@@ -49,9 +47,9 @@ impl RouteKeeper {
     pub(crate) fn new(bridge: BridgeName, kernel: Kernel) -> Self {
         Self {
             guard: Guard::new(&bridge),
+            announcers: RouteSet::new(&bridge, Owner::Marks(route_marks_of(&bridge))),
             bridge,
             kernel,
-            is_clean: false,
             dumped_for: None,
         }
     }
@@ -87,12 +85,11 @@ impl RouteKeeper {
         let inputs = Some((interfaces, subnets.prefixes().collect()));
         if self.dumped_for != inputs {
             self.dumped_for = None;
-            let has_guard = self.guard.read_rules(&self.kernel).await?;
+            self.guard.read_rules(&self.kernel).await?;
             let mut messages = Vec::new();
-            if has_guard || host.has_subnets {
-                messages = observe::dump(subnets, self.guard.table)?;
+            if host.has_subnets {
+                messages = observe::dump(subnets)?;
             }
-            self.guard.read_routes(&messages);
             Arc::make_mut(host).routes = observe::foreign_routes(&self.kernel, &messages).await?;
             Arc::make_mut(host).blackholes = observe::blackholes(&messages);
             self.dumped_for = inputs;
@@ -105,8 +102,8 @@ impl RouteKeeper {
         Ok(())
     }
 
-    /// Writes the routes and rules for every sender, where they differ from what [`Self::observe`]
-    /// has found. Remote subnets that a VPN's rules take get a rule ahead of those.
+    /// Writes the routes and rules for every sender. Remote subnets that a VPN's rules take get a
+    /// rule ahead of those.
     ///
     /// # Errors
     /// Returns the first change that the kernel rejected.
@@ -116,20 +113,7 @@ impl RouteKeeper {
         ports: &Reserved,
         host: &HostRouting,
     ) -> Result<(), Error> {
-        let result = self.write_guard(subnets, ports, host).await;
-        // Some of the changes may have been made, so the routes must be read again.
-        if result.is_err() {
-            self.routes_changed();
-        }
-        result
-    }
-
-    async fn write_guard(
-        &mut self,
-        subnets: &SubnetRoutes,
-        ports: &Reserved,
-        host: &HostRouting,
-    ) -> Result<(), Error> {
+        self.guard.read_rules(&self.kernel).await?;
         let now = Instant::now().into_std();
         let can_overtake = self.guard.follow_vpns(subnets, now);
         let (kernel, bridge) = (&self.kernel, &self.bridge);
@@ -199,33 +183,29 @@ impl RouteKeeper {
     /// # Errors
     /// Returns the first change that the kernel rejected.
     pub async fn converge(&mut self, subnets: &SubnetRoutes) -> Result<(), Error> {
-        if self.is_clean && subnets.routes.is_empty() {
-            return Ok(());
+        let mut desired = Vec::new();
+        let nowhere = mark(&self.bridge, NOWHERE);
+        let versions = subnets.routes.keys().map(|subnet| subnet.addr().is_ipv4());
+        for is_ipv4 in BTreeSet::from_iter(versions) {
+            desired.extend(marked(nowhere, is_ipv4, routing::Target::BlackHole));
         }
-        self.is_clean = false;
-
-        let nowhere = |subnet: &IpNet| MarkedRoute {
-            mark: mark(&self.bridge, NOWHERE),
-            address: subnet.addr(),
-            owner: VipOwner::None,
-        };
-        // The subnets are sorted by IP version, so this leaves one blackhole for each version.
-        let mut wanted: Vec<_> = subnets.routes.keys().map(nowhere).collect();
-        wanted.dedup_by_key(|route| route.address.is_ipv4());
         for (mac, number) in subnets.numbered() {
             for &address in subnets.announcers.get(&mac).into_iter().flatten() {
-                wanted.push(MarkedRoute {
-                    mark: mark(&self.bridge, number),
-                    address,
-                    owner: VipOwner::At(address),
-                });
+                let via = routing::Target::Via(address);
+                desired.extend(marked(mark(&self.bridge, number), address.is_ipv4(), via));
             }
         }
+        self.announcers.converge(&self.kernel, desired).await
+    }
 
-        let prefix = route_marks_of(&self.bridge);
-        routes::converge(&self.kernel, &self.bridge, prefix, &wanted).await?;
-        self.is_clean = wanted.is_empty();
-        Ok(())
+    /// Describes the routes and routing rules that the router would change.
+    ///
+    /// # Errors
+    /// Fails if a netlink request fails or times out.
+    pub async fn plan(&self) -> Result<Vec<String>, Error> {
+        let mut lines = self.announcers.plan(&self.kernel).await?;
+        lines.extend(self.guard.set.plan(&self.kernel).await?);
+        Ok(lines)
     }
 
     /// Ends the forwarding that Weft has enabled, and then removes all routes and routing rules.
@@ -233,11 +213,8 @@ impl RouteKeeper {
         for nic in forwarding::tagged() {
             nic.close(&self.kernel).await?;
         }
-        let none = SubnetRoutes::default();
-        let mut host = Arc::default();
-        self.converge(&none).await?;
-        self.observe(&none, &mut host).await?;
-        self.keep_guard(&none, &Reserved::default(), &host).await
+        self.announcers.converge(&self.kernel, []).await?;
+        self.guard.set.converge(&self.kernel, []).await
     }
 }
 

@@ -39,11 +39,11 @@ pub(super) enum Kind {
 
 /// Consecutive catch-all rules that precede Weft's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Gap {
+pub(crate) struct Gap {
     /// The priority of the first one.
-    pub(super) first: u32,
+    pub(crate) first: u32,
     /// The priority of the rule that follows the last one.
-    pub(super) next: u32,
+    pub(crate) next: u32,
 }
 
 impl Gap {
@@ -65,19 +65,19 @@ impl Gap {
     }
 
     /// Returns the priority of the rules for packets that must not jump.
-    pub(super) fn exception_priority(self) -> u32 {
+    pub(crate) fn exception_priority(self) -> u32 {
         self.first.saturating_sub(2)
     }
 
     /// Returns the priority of the rules that jump.
-    pub(super) fn jump_priority(self) -> u32 {
+    pub(crate) fn jump_priority(self) -> u32 {
         self.first.saturating_sub(1)
     }
 }
 
 /// The subnets of one IP version that jump, and where.
 #[derive(Debug, Default)]
-pub(super) struct Overtaking {
+pub(crate) struct Overtaking {
     /// The subnets that the rules in the gap would take.
     pub(super) subnets: BTreeSet<IpNet>,
     gap: Option<Gap>,
@@ -87,7 +87,7 @@ pub(super) struct Overtaking {
 
 impl Overtaking {
     /// Notes where the rules of VPNs are now.
-    pub(super) fn follow(&mut self, gap: Option<Gap>, now: Instant) {
+    pub(crate) fn follow(&mut self, gap: Option<Gap>, now: Instant) {
         let [old, new] = [self.gap, gap].map(|gap| gap.map(|gap| gap.first));
         self.gap = gap;
         if new.is_none() {
@@ -99,7 +99,7 @@ impl Overtaking {
     }
 
     /// Returns the rules to jump over; `None` if there are none, or the router has given way.
-    pub(super) fn gap(&self) -> Option<Gap> {
+    pub(crate) fn gap(&self) -> Option<Gap> {
         self.gap.filter(|_| self.moves.len() <= MOVES)
     }
 }

@@ -1,10 +1,10 @@
 //! Reads the host's NICs, and reconciles the VIP addresses on them and the routes to the VIPs'
 //! owners.
 
-pub(crate) mod routes;
 mod sockets;
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
@@ -15,7 +15,7 @@ use netlink_packet_route::address::{
 };
 use netlink_packet_route::link::{LinkAttribute, LinkFlags, LinkLayerType};
 
-use super::{DesiredVips, LanNic, Nics, OwnedVip};
+use super::{DesiredVips, LanNic, Nics, OwnedVip, VipOwner};
 use crate::error::Error;
 use crate::io::netlink::{Kernel, all, ask};
 use crate::io::settings;
@@ -24,6 +24,9 @@ use crate::link::io::apply;
 use crate::link::io::observe::{address_of, mac_of, name_of};
 use crate::names::{BridgeName, GROUP};
 use crate::pipeline::{MARKS_OF_EGRESS, marks_of};
+use crate::routing::io::RouteSet;
+use crate::routing::{Owner, Target, marked};
+use crate::tracked::{Object, Step, Tracked};
 
 pub use sockets::{Listener, VipSockets};
 
@@ -37,6 +40,7 @@ const LONG_LIFE: u32 = 300;
 pub struct VipKeeper {
     bridge: BridgeName,
     pub(crate) kernel: Kernel,
+    routes: RouteSet,
     /// Whether the kernel is known to have no VIPs or egress routes of this bridge.
     is_clean: bool,
 }
@@ -44,6 +48,7 @@ pub struct VipKeeper {
 impl VipKeeper {
     pub(crate) fn new(bridge: BridgeName, kernel: Kernel) -> Self {
         Self {
+            routes: RouteSet::new(&bridge, Owner::Marks(marks_of(&bridge))),
             bridge,
             kernel,
             is_clean: false,
@@ -117,33 +122,41 @@ impl VipKeeper {
         self.is_clean = false;
         let nics = self.nics().await?;
         let mut results = vec![self.renew(vips, |_| true).await];
-        for (name, nic) in &nics.all {
-            for address in &nic.vips {
-                let owned = vips.owned.get(address);
-                if owned.is_none_or(|owned| owned.nic != nic.index) {
-                    let remove = Change::RemoveAddress {
-                        link: name.clone(),
-                        address: (*address).into(),
-                    };
-                    results.push(apply::apply(&self.kernel, &remove).await);
-                }
+        for step in desired(vips, &nics).difference(observed(&nics)) {
+            if let Step::Remove(Vip { address, nic }) = step {
+                let remove = Change::RemoveAddress {
+                    link: nic,
+                    address: address.into(),
+                };
+                results.push(apply::apply(&self.kernel, &remove).await);
             }
         }
 
-        let mut wanted = Vec::new();
+        let mut routes = Vec::new();
         for (mark, (address, egress)) in super::egress::marked(vips, &self.bridge) {
-            wanted.push(routes::MarkedRoute {
-                mark,
-                address,
-                owner: egress.owner,
-            });
+            let target = match egress.owner {
+                VipOwner::Here => Target::Throw,
+                VipOwner::At(owner) => Target::Via(owner),
+                VipOwner::None => Target::BlackHole,
+            };
+            routes.extend(marked(mark, address.is_ipv4(), target));
         }
-        let prefix = marks_of(&self.bridge);
-        results.push(routes::converge(&self.kernel, &self.bridge, prefix, &wanted).await);
+        results.push(self.routes.converge(&self.kernel, routes).await);
 
         results.into_iter().collect::<Result<(), _>>()?;
         self.is_clean = !vips.is_watched;
         Ok(vips.is_watched.then_some(nics))
+    }
+
+    /// Describes the addresses, routes and routing rules that the router would change.
+    ///
+    /// # Errors
+    /// Fails if a netlink request fails or times out.
+    pub async fn plan(&self, vips: &DesiredVips) -> Result<Vec<String>, Error> {
+        let nics = self.nics().await?;
+        let mut lines = desired(vips, &nics).plan(observed(&nics));
+        lines.extend(self.routes.plan(&self.kernel).await?);
+        Ok(lines)
     }
 
     /// Adds or renews the VIPs selected by `chosen`. A VIP with `needs_router` must be renewed
@@ -189,6 +202,45 @@ impl VipKeeper {
         ]);
         message
     }
+}
+
+/// A VIP on the NIC with this name.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Vip {
+    address: IpAddr,
+    nic: String,
+}
+
+impl Object for Vip {
+    type Key = Self;
+
+    fn key(&self) -> Self {
+        self.clone()
+    }
+}
+
+impl fmt::Display for Vip {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "VIP {} on {}", self.address, self.nic)
+    }
+}
+
+fn desired(vips: &DesiredVips, nics: &Nics) -> Tracked<Vip> {
+    let placed = vips.owned.iter().filter_map(|(&address, owned)| {
+        let (nic, _) = nics.all.iter().find(|(_, nic)| nic.index == owned.nic)?;
+        let nic = nic.clone();
+        Some(Vip { address, nic })
+    });
+    placed.collect()
+}
+
+fn observed(nics: &Nics) -> impl Iterator<Item = Vip> {
+    nics.all.iter().flat_map(|(name, nic)| {
+        nic.vips.iter().map(|&address| Vip {
+            address,
+            nic: name.clone(),
+        })
+    })
 }
 
 /// Returns the metric that identifies an address as a Weft VIP, or `None` for any other address.

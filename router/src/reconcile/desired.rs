@@ -294,6 +294,8 @@ impl DesiredKernel {
         match notification {
             KernelNotification::Links => changed.links = true,
             KernelNotification::Link(index) => _ = changed.interfaces.insert(index),
+            // The filters have a comparison of their own (`Filters::observe`).
+            KernelNotification::FilterRemoved(_) => {}
             KernelNotification::Firewall => {
                 changed.tables = true;
                 changed.other_firewalls = true;

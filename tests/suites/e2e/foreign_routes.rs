@@ -148,7 +148,7 @@ fn only_a_routing_rule_takes_the_whole_range_from_a_host_without_a_bridge_addres
         })?;
         wait_ended(host, Code::RouteOverlap)?;
 
-        netns.ip("rule add lookup 52")?;
+        netns.ip("rule add to 10.32.0.0/12 lookup 52")?;
         netns.ip("route add 10.0.0.0/8 dev eth0 table 52")?;
         follow_remedy(host, Code::RouteDiverted).map(drop)
     })

@@ -253,7 +253,7 @@ fn what_belongs_to_others_is_reported_with_a_command_that_helps() -> Result<()> 
             site.works()?;
         }
         let everything =
-            "ip route add default dev vpn0 table 52; ip rule add to 10.0.0.0/10 lookup 52";
+            "ip route add default dev vpn0 table 52; ip rule add to 10.32.0.0/12 lookup 52";
         for damage in [everything, "ip -6 rule add to fd00::/8 prohibit"] {
             site.run(damage)?;
             follow_remedy(host, Code::RouteDiverted)?;

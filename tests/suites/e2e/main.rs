@@ -16,6 +16,7 @@ mod detached;
 mod discovery;
 mod docker;
 mod doctor;
+mod drift;
 mod drops;
 mod duplicates;
 mod endpoints;

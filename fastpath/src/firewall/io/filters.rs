@@ -31,6 +31,7 @@ use crate::link::desired::Desired;
 use crate::link::io::offload;
 use crate::names::BridgeName;
 use crate::pipeline::{FILTER_PRIORITY, route_marks_of};
+use crate::tracked::{Step, Tracked};
 use crate::uplink::UplinkPort;
 
 /// How long the plugins after ours may take to set a port up.
@@ -57,7 +58,7 @@ enum Role {
 pub struct Filters {
     bridge: BridgeName,
     pub(crate) kernel: Kernel,
-    /// What this process has written, by ifindex.
+    /// What this process has written, and [`Self::observe`] has not missed since, by ifindex.
     written: BTreeMap<u32, Role>,
     /// The latch that [`Self::add_missing`] has last gone through; `None` if that is due again.
     latch: Option<Latch>,
@@ -85,6 +86,62 @@ impl Filters {
     /// Whether the filters must be compared with the kernel, although no interface has changed.
     pub fn is_due(&self, latch: &Latch) -> bool {
         self.latch.as_ref() != Some(latch)
+    }
+
+    /// Reads the filters of one interface, or of all. If they differ from what was written, the
+    /// next comparison is due, and restores them.
+    pub async fn observe(&mut self, only: Option<u32>) {
+        let indexes = only.map_or(0..=u32::MAX, |index| index..=index);
+        let written = self.written.range(indexes).map(|(at, role)| (*at, *role));
+        for (index, role) in Vec::from_iter(written.filter(|(_, role)| *role != Role::Foreign)) {
+            let name = format!("interface {index}");
+            let device = self.device(&name, index);
+            let Ok(steps) = self.difference(&device, role).await else {
+                continue;
+            };
+            let [_, fragments, link_local] = self.slots(role);
+            let is_missing = Step::Add(tc::Listed::from(fragments));
+            // The filter for link-local frames runs first only if it is added last.
+            if steps.contains(&is_missing) && device.remove(link_local).await.is_err() {
+                continue;
+            }
+            if !steps.is_empty() {
+                self.written.remove(&index);
+                self.latch = None;
+            }
+        }
+    }
+
+    /// Describes the filters that the router would change.
+    ///
+    /// # Errors
+    /// Fails if a netlink request fails or times out.
+    pub async fn plan(&self, links: &Desired) -> Result<Vec<String>, Error> {
+        let mut lines = Vec::new();
+        let detour = self.bridge.detour();
+        if self.detour.is_some() && self.index(&detour).is_none() {
+            lines.push(format!("create the interface {detour}"));
+        }
+        let wanted = self.latch.iter().flat_map(|one| self.wanted(one, links));
+        for (name, role) in wanted.filter(|(name, _)| !self.waiting.contains_key(name)) {
+            if let Some(index) = self.index(&name) {
+                let steps = self.difference(&self.device(&name, index), role).await?;
+                lines.extend(steps.iter().map(|step| format!("{step} on {name}")));
+            }
+        }
+        Ok(lines)
+    }
+
+    async fn difference(
+        &self,
+        device: &Device<'_>,
+        role: Role,
+    ) -> Result<Vec<Step<tc::Listed>>, Error> {
+        let slots = self.slots(role);
+        let mut observed = device.filters(FILTER_PRIORITY).await?;
+        observed.retain(|one| slots.iter().any(|slot| slot.handle == one.handle));
+        let used = slots.into_iter().filter(|slot| !slot.program.is_empty());
+        Ok(Tracked::from_iter(used.map(tc::Listed::from)).difference(observed))
     }
 
     /// Leaves a new port to the rest of its CNI chain for a while.
@@ -255,40 +312,34 @@ impl Filters {
     }
 
     async fn write(&self, device: &Device<'_>, role: Role) -> Result<(), Error> {
-        let leaving = if role == Role::Bridge {
-            self.filter(Hook::Egress, programs::LEAVING_BRIDGE)
-        } else {
-            self.filter(Hook::Egress, programs::LEAVING)
-        };
-        let arriving = self.filter(Hook::Ingress, programs::ARRIVING);
-        if role == Role::Foreign {
-            device.remove(leaving).await?;
-        } else {
-            device.write(leaving).await?;
+        for filter in self.slots(role) {
+            if filter.program.is_empty() {
+                device.remove(filter).await?;
+            } else {
+                device.write(filter).await?;
+            }
         }
+        Ok(())
+    }
+
+    /// Returns the three filters that an interface can have; without a program if its role has no
+    /// use for one. Of two with one hook, that which is added later runs first.
+    fn slots(&self, role: Role) -> [tc::Filter; 3] {
+        let none: &[libc::sock_filter] = &[];
+        let (leaving, arriving, redirect) = match role {
+            Role::Foreign => (none, none, None),
+            Role::Bridge => (programs::LEAVING_BRIDGE, programs::ARRIVING, None),
+            Role::Port(None) => (programs::LEAVING, none, None),
+            Role::Port(detour) => (programs::LEAVING, programs::LINK_LOCAL, detour),
+        };
+        let arriving = self.filter(Hook::Ingress, arriving);
         let fragments = tc::Filter {
             handle: arriving.handle + 1,
-            ..self.filter(Hook::Ingress, programs::FRAGMENTS)
+            program: redirect.map_or(none, |_| programs::FRAGMENTS),
+            redirect,
+            ..arriving
         };
-        match role {
-            Role::Bridge => device.write(arriving).await,
-            Role::Foreign | Role::Port(None) => {
-                device.remove(arriving).await?;
-                device.remove(fragments).await
-            }
-            Role::Port(redirect) => {
-                device
-                    .write(tc::Filter {
-                        redirect,
-                        ..fragments
-                    })
-                    .await?;
-                // Of two filters with one priority, the later one runs first.
-                device
-                    .write(self.filter(Hook::Ingress, programs::LINK_LOCAL))
-                    .await
-            }
-        }
+        [self.filter(Hook::Egress, leaving), fragments, arriving]
     }
 
     /// Replaces the `ingress` qdisc of the `bandwidth` plugin. All frames then go to its `ifb`

@@ -3,16 +3,15 @@
 use std::collections::BTreeSet;
 
 use netlink_packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteType};
-use netlink_packet_route::rule::RuleAttribute;
 
-use super::ranges;
 use crate::error::Error;
 use crate::host::Needs;
 use crate::host::routes::HostRoute;
 use crate::io::netlink::{Kernel, all};
 use crate::io::routes::{destination, device, dump_matching, follows_main, interface, overlapping};
 use crate::link::io::observe::{address_of, vrf_table_of};
-use crate::vip::io::routes::all_rules;
+use crate::pipeline::{BRIDGE_BITS, route_marks_of};
+use crate::routing::{LOCAL_TABLE, io::rules};
 
 /// Reads the routes that can affect packets for containers, from all tables except `local`. Weft's
 /// own routes for the container ranges are left out, or they would be reported as overlaps. So
@@ -49,9 +48,11 @@ pub(super) async fn affecting(kernel: &Kernel, needs: &Needs) -> Result<Vec<Host
             is_main: message.header.table == RouteHeader::RT_TABLE_MAIN,
         })
     };
+    let ours = route_marks_of(&needs.bridge);
+    let is_ours = |one: &RouteAttribute| matches!(one, RouteAttribute::Priority(metric) if metric & BRIDGE_BITS == ours);
     Ok(messages
         .iter()
-        .filter(|message| !ranges::is_ours(message, &needs.bridge))
+        .filter(|message| !message.attributes.iter().any(is_ours))
         .filter(|message| message.header.kind != RouteType::Throw)
         .filter_map(route)
         .collect())
@@ -59,10 +60,8 @@ pub(super) async fn affecting(kernel: &Kernel, needs: &Needs) -> Result<Vec<Host
 
 /// Takes the short dump, unless it would lack a table that a rule names.
 async fn dump(kernel: &Kernel, needs: &Needs) -> Result<Vec<RouteMessage>, Error> {
-    let is_lacking = |table: u32| follows_main(table) && table != u32::from(libc::RT_TABLE_LOCAL);
-    let rules = all_rules(kernel).await?;
-    let mut attributes = rules.iter().flat_map(|rule| &rule.attributes);
-    if attributes.any(|one| matches!(one, RuleAttribute::Table(table) if is_lacking(*table))) {
+    let is_lacking = |table: u32| follows_main(table) && table != LOCAL_TABLE;
+    if rules(kernel).await?.iter().any(|one| is_lacking(one.table)) {
         return dump_matching(|route| needs.is_affected_by(route.destination));
     }
     let (ipv4, ipv6): (Vec<_>, Vec<_>) = needs.prefixes().partition(|one| one.addr().is_ipv4());

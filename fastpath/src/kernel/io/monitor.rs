@@ -45,10 +45,13 @@ const TABLE_DELETED: u16 = 0x0a02;
 /// From `linux/if_link.h`, `linux/rtnetlink.h` and `linux/netconf.h`.
 const IFLA_EVENT_FEATURES: u32 = 2;
 const RTM_DELNETCONF: u16 = 81;
+const RTM_NEWCHAIN: u16 = 100;
+const RTM_DELCHAIN: u16 = 101;
 const NETCONFA_IFINDEX: u16 = 1;
 
 /// The rtnetlink multicast groups that the monitor joins.
-const ROUTE_GROUPS: [u32; 10] = [
+const ROUTE_GROUPS: [u32; 11] = [
+    libc::RTNLGRP_TC,
     libc::RTNLGRP_LINK,
     libc::RTNLGRP_NEIGH,
     libc::RTNLGRP_IPV4_IFADDR,
@@ -68,6 +71,8 @@ pub enum KernelNotification {
     Links,
     /// The interface with this index, or one of its settings, has changed.
     Link(u32),
+    /// A qdisc or a tc filter was removed from the interface with this index.
+    FilterRemoved(u32),
     /// An nftables table has changed.
     Firewall,
     /// A route to this destination was added or removed.
@@ -246,6 +251,14 @@ fn read_route_message(bytes: &[u8]) -> Option<KernelNotification> {
     match raw.message_type() {
         libc::RTM_NEWRULE | libc::RTM_DELRULE => return Some(KernelNotification::RoutingRule),
         libc::RTM_NEWROUTE | libc::RTM_DELROUTE | libc::RTM_DELNEIGH | libc::RTM_NEWADDR => {}
+        libc::RTM_DELQDISC | libc::RTM_DELTFILTER => {
+            // `struct tcmsg` has the family in 4 bytes, and then the index.
+            let index = raw.payload().get(4..)?.first_chunk()?;
+            return Some(KernelNotification::FilterRemoved(u32::from_ne_bytes(
+                *index,
+            )));
+        }
+        libc::RTM_NEWQDISC..=libc::RTM_GETACTION | RTM_NEWCHAIN | RTM_DELCHAIN => return None,
         libc::RTM_NEWLINK if is_feature_change_of_bridge(raw.payload()) => return None,
         kind => {
             let index = interface_of(kind, raw.payload());

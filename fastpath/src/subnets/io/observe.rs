@@ -103,9 +103,9 @@ fn is_nic(port: &LinkMessage) -> bool {
     }
 }
 
-/// Returns the routes that overlap a subnet, and all those of one `table`.
-pub(super) fn dump(subnets: &SubnetRoutes, table: u32) -> Result<Vec<RouteMessage>, Error> {
-    dump_matching(|route| route.table == table || subnets.is_affected_by(route.destination))
+/// Returns the routes that overlap a subnet.
+pub(super) fn dump(subnets: &SubnetRoutes) -> Result<Vec<RouteMessage>, Error> {
+    dump_matching(|route| subnets.is_affected_by(route.destination))
 }
 
 /// Returns the destinations that the main table discards.

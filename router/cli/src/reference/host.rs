@@ -39,7 +39,8 @@ secret add these rules:
 | Priority | What it does |
 |--:|---|
 {rules}
-With routed subnets, a NIC with a strict `rp_filter` gets `src_valid_mark`.
+Directly before a VPN's rule for all packets, one more leads the used parts of the range to the
+bridge. With routed subnets, a NIC with a strict `rp_filter` gets `src_valid_mark`.
 Outside Kubernetes, `send_redirects` is turned off for the bridge and for `all`.
 
 ## Packet marks

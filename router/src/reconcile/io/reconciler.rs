@@ -345,6 +345,9 @@ impl Reconciler {
         match wakeup {
             Wakeup::Notifications(all) => {
                 for notification in all {
+                    if let KernelNotification::FilterRemoved(index) = notification {
+                        self.fastpath.filters.observe(Some(index)).await;
+                    }
                     self.desired
                         .handle_notification(notification, &mut self.changed);
                 }
@@ -382,6 +385,7 @@ impl Reconciler {
                     entries,
                     ..Changed::everything()
                 };
+                self.fastpath.filters.observe(None).await;
                 self.prepare_resync().await;
             }
             Wakeup::Refresh => self.entries.begin_refresh(&self.desired),

@@ -8,7 +8,7 @@
 //! 675:  l3mdev goto 681                                              only with a VRF
 //! 676:  from <range> goto 678                                        only on an announcer
 //! 677:  to <own subnet> fwmark <announcer> iif <bridge> goto 680     only on an announcer
-//! 678:  fwmark <announcer> lookup <its table>                        see `vip::io::routes`
+//! 678:  fwmark <announcer> lookup <its table>                        see `routing::marked`
 //! 679:  fwmark <underlay> goto 681
 //! 679:  iif lo ipproto udp sport 6783 goto 681                       and the other mesh ports
 //! 679:  to <narrower route> lookup main suppress_prefixlength <its length - 1>
@@ -21,14 +21,7 @@
 //!
 //! `overtaking` shows the further rules that get a subnet past those of a VPN.
 
-use std::net::IpAddr;
-
 use ipnet::IpNet;
-use netlink_packet_route::AddressFamily;
-use netlink_packet_route::route::{RouteHeader, RouteProtocol};
-use netlink_packet_route::rule::{
-    RuleAction, RuleAttribute, RuleFlags, RuleMessage, RulePortRange,
-};
 
 use crate::names::BridgeName;
 use crate::nat::{HostPort, Reserved};
@@ -36,37 +29,10 @@ use crate::pipeline::{
     BRIDGE_BITS, MARK_UNDERLAY, RULE_BYPASS, RULE_END, RULE_FROM_CONTAINERS, RULE_GUARD,
     RULE_MARKED, RULE_REVERSE_PATH, RULE_VRF, route_marks_of,
 };
+use crate::routing::{Action, LOCAL_TABLE, RoutingRule};
 use crate::subnets::overtaking::{Kind, Overtaking};
 use crate::subnets::routing::HostRouting;
 use crate::subnets::{SubnetRoutes, longest_match};
-use crate::vip::io::routes::family;
-
-/// A routing rule. Rules sort in the order in which they are added.
-#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct RoutingRule {
-    action: Action,
-    priority: u32,
-    is_ipv4: bool,
-    from: Option<IpNet>,
-    to: Option<IpNet>,
-    interface: Option<String>,
-    mark: Option<u32>,
-    mask: Option<u32>,
-    protocol: Option<u8>,
-    source_port: Option<u16>,
-    destination_port: Option<u16>,
-    is_for_vrfs: bool,
-}
-
-#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-enum Action {
-    #[default]
-    Nop,
-    Goto(u32),
-    /// Takes a route of the main table if its prefix is longer than this.
-    MainIfLonger(u32),
-    Lookup,
-}
 
 /// Returns the rules of one IP version.
 pub(super) fn wanted(
@@ -162,10 +128,6 @@ pub(super) fn for_vrfs(is_ipv4: bool) -> RoutingRule {
     }
 }
 
-pub(super) fn is_for_vrfs(rule: &RuleMessage) -> bool {
-    rule.attributes.contains(&RuleAttribute::L3MDev)
-}
-
 /// Returns the rules that get subnets past those of a VPN. What skips the guard by one of the
 /// `usual` rules still meets the VPN's.
 pub(super) fn ahead_of_vpn(overtaking: &Overtaking, usual: &[RoutingRule]) -> Vec<RoutingRule> {
@@ -193,37 +155,18 @@ pub(super) fn ahead_of_vpn(overtaking: &Overtaking, usual: &[RoutingRule]) -> Ve
 /// Returns the priority and the kind of another program's rule, or of the kernel's rule for local
 /// addresses; `None` for any other rule, and for one of the other IP version.
 pub(super) fn classify(
-    message: &RuleMessage,
+    rule: &RoutingRule,
     is_ipv4: bool,
     subnets: &SubnetRoutes,
 ) -> Option<(u32, Kind)> {
-    let has = |attribute| message.attributes.contains(&attribute);
-    let rule = RoutingRule::read(message);
     if rule.is_ipv4 != is_ipv4 {
         return None;
     }
-    if has(RuleAttribute::Table(libc::RT_TABLE_LOCAL.into())) {
-        return Some((rule.priority, Kind::Local));
-    }
-    if has(RuleAttribute::Protocol(RouteProtocol::Kernel)) {
+    let kind = if rule.table == LOCAL_TABLE {
+        Kind::Local
+    } else if !rule.is_foreign {
         return None;
-    }
-
-    // wg-quick selects with `not fwmark`, and other VPNs with `fwmark 0/<mask>`.
-    let is_inverted = message.header.flags.contains(RuleFlags::Invert);
-    let is_for_some = rule.from.is_some()
-        || rule.interface.as_deref().is_some_and(|name| name != "lo")
-        || rule.mark.is_some_and(|mark| mark != 0)
-        || rule.protocol.is_some()
-        || rule.is_for_vrfs;
-    // A rule that names a subnet, or a part of it, is meant for that subnet.
-    let is_wider = |to: IpNet| {
-        let mut routed = subnets.routes.keys();
-        routed.any(|subnet| to.contains(subnet) && to != *subnet)
-    };
-    let is_catch_all = message.header.action == RuleAction::ToTable
-        && (is_inverted || (!is_for_some && rule.to.is_none_or(is_wider)));
-    let kind = if is_catch_all {
+    } else if rule.is_catch_all(subnets.routes.keys().copied()) {
         Kind::CatchAll
     } else {
         Kind::Specific
@@ -272,103 +215,8 @@ fn subtract(network: IpNet, holes: &[IpNet]) -> Vec<IpNet> {
     halves.flat_map(|half| subtract(half, holes)).collect()
 }
 
-/// Whether a rule belongs to the guard with this table. One that looks the main table up, or is
-/// for VRFs, has the number as a link group to suppress, in which there is no link.
-pub(super) fn names_table(rule: &RuleMessage, table: u32) -> bool {
-    rule.attributes.contains(&RuleAttribute::Table(table))
-        || rule
-            .attributes
-            .contains(&RuleAttribute::SuppressIfGroup(table))
-}
-
-impl RoutingRule {
-    /// Returns the subnet that this rule gets past the rules of a VPN.
-    pub(super) fn overtaken_subnet(&self) -> Option<IpNet> {
-        let is_jump = matches!(self.action, Action::Goto(_)) && self.interface.is_none();
-        self.to.filter(|_| is_jump)
-    }
-
-    pub(super) fn read(message: &RuleMessage) -> Self {
-        let header = &message.header;
-        let network = |address: &IpAddr, length| IpNet::new(*address, length).ok();
-        let mut rule = Self {
-            is_ipv4: header.family == AddressFamily::Inet,
-            ..Self::default()
-        };
-        if header.action == RuleAction::ToTable {
-            rule.action = Action::Lookup;
-        }
-        for attribute in &message.attributes {
-            match attribute {
-                RuleAttribute::Goto(target) => rule.action = Action::Goto(*target),
-                // The kernel reports -1 for a rule that suppresses nothing.
-                RuleAttribute::SuppressPrefixLen(length) if *length != u32::MAX => {
-                    rule.action = Action::MainIfLonger(*length);
-                }
-                RuleAttribute::Priority(priority) => rule.priority = *priority,
-                RuleAttribute::Source(address) => rule.from = network(address, header.src_len),
-                RuleAttribute::Destination(address) => rule.to = network(address, header.dst_len),
-                RuleAttribute::IifName(name) => rule.interface = Some(name.clone()),
-                RuleAttribute::L3MDev => rule.is_for_vrfs = true,
-                RuleAttribute::FwMark(mark) => rule.mark = Some(*mark),
-                RuleAttribute::FwMask(mask) => rule.mask = Some(*mask),
-                RuleAttribute::IpProtocol(protocol) => rule.protocol = (*protocol).try_into().ok(),
-                RuleAttribute::SourcePortRange(ports) => rule.source_port = Some(ports.start),
-                RuleAttribute::DestinationPortRange(ports) => {
-                    rule.destination_port = Some(ports.start)
-                }
-                _ => {}
-            }
-        }
-        rule
-    }
-
-    pub(super) fn message(&self, table: u32) -> RuleMessage {
-        let mut message = RuleMessage::default();
-        let only = |port| RulePortRange::new(port, port);
-        let (action, target) = match self.action {
-            Action::Nop => (RuleAction::Nop, None),
-            Action::Goto(target) => (RuleAction::Goto, Some(target)),
-            Action::MainIfLonger(_) | Action::Lookup => (RuleAction::ToTable, None),
-        };
-        message.header.family = family(self.is_ipv4);
-        message.header.action = action;
-        message.header.src_len = self.from.map_or(0, |from| from.prefix_len());
-        message.header.dst_len = self.to.map_or(0, |to| to.prefix_len());
-        let attributes = [
-            Some(RuleAttribute::Priority(self.priority)),
-            // systemd-networkd deletes the rules of every other protocol.
-            Some(RuleAttribute::Protocol(RouteProtocol::Kernel)),
-            target.map(RuleAttribute::Goto),
-            self.from.map(|from| RuleAttribute::Source(from.addr())),
-            self.to.map(|to| RuleAttribute::Destination(to.addr())),
-            self.interface.clone().map(RuleAttribute::IifName),
-            self.mark.map(RuleAttribute::FwMark),
-            self.mask.map(RuleAttribute::FwMask),
-            self.protocol
-                .map(|protocol| RuleAttribute::IpProtocol(protocol.into())),
-            self.source_port
-                .map(only)
-                .map(RuleAttribute::SourcePortRange),
-            self.destination_port
-                .map(only)
-                .map(RuleAttribute::DestinationPortRange),
-        ];
-        message.attributes = attributes.into_iter().flatten().collect();
-        if let Action::MainIfLonger(length) = self.action {
-            message.attributes.extend([
-                RuleAttribute::Table(RouteHeader::RT_TABLE_MAIN.into()),
-                RuleAttribute::SuppressPrefixLen(length),
-                RuleAttribute::SuppressIfGroup(table),
-            ]);
-        } else if self.is_for_vrfs {
-            // The kernel refuses a table in such a rule.
-            message
-                .attributes
-                .extend([RuleAttribute::L3MDev, RuleAttribute::SuppressIfGroup(table)]);
-        } else {
-            message.attributes.push(RuleAttribute::Table(table));
-        }
-        message
-    }
+/// Returns the subnet that one of the guard's rules gets past the rules of a VPN.
+pub(super) fn overtaken_subnet(rule: &RoutingRule) -> Option<IpNet> {
+    let is_jump = matches!(rule.action, Action::Goto(_)) && rule.interface.is_none();
+    rule.to.filter(|_| is_jump)
 }

@@ -423,12 +423,13 @@ async fn maintain_prerequisites(
         let result = prerequisites.guard_ranges(&needs, have_guard).await;
         problems.set(Component::RangeGuard, result.err());
     }
-    if changed.routes || changed.leaks {
-        let result = prerequisites.guard_leaks(&desired.local.rules.leaks).await;
-        problems.set(Component::LeakRoutes, result.err());
-    }
-    // For the same reason, a route problem is checked again after a link change.
+    // For the same reason, the guards and a route problem are checked again after a link change.
     let may_be_outdated = changed.links || changed.leaks;
+    if changed.routes || may_be_outdated {
+        let leaks = prerequisites.guard_leaks(&desired.local.rules.leaks).await;
+        let vpns = prerequisites.pass_vpns(&needs, changed.routes).await;
+        problems.set(Component::LeakRoutes, leaks.and(vpns).err());
+    }
     if changed.routes || (may_be_outdated && problems.of(Component::Routes).is_some()) {
         let found = prerequisites.keep_routes(&needs).await;
         problems.set(Component::Routes, or_error(found));

@@ -61,6 +61,10 @@ async fn plan(fastpath: &Fastpath, desired: &DesiredKernel) -> Result<Vec<String
 
     let forward = firewall.forward.plan(&desired.local.rules).await?;
     lines.extend(forward.iter().map(ToString::to_string));
+    lines.extend(fastpath.filters.plan(&desired.local.links).await?);
+    lines.extend(fastpath.vips.plan(&desired.local.rules.vips).await?);
+    lines.extend(fastpath.subnets.plan().await?);
+    lines.extend(fastpath.prerequisites.plan(&desired.needs()).await?);
     Ok(lines)
 }
 

@@ -1,0 +1,282 @@
+//! Weft's routes and routing rules as values. A feature lists those that it wants, and hands them
+//! to a `RouteSet`, which is their only writer.
+//!
+//! All have the protocol `kernel`, because systemd-networkd deletes those of every other. So an
+//! [`Owner`] recognises its own by their table or their metric.
+
+#[expect(clippy::wildcard_enum_match_arm, reason = "newer kernels send more")]
+pub(crate) mod io;
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::fmt;
+use std::net::IpAddr;
+
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+
+use crate::pipeline::{BRIDGE_BITS, RULE_LEAKS, RULE_MARKED};
+use crate::tracked::{Object, Tracked};
+
+/// The kernel's tables for ordinary routes, and for the host's own addresses.
+pub(crate) const MAIN_TABLE: u32 = 254;
+pub(crate) const LOCAL_TABLE: u32 = 255;
+/// The metric that the kernel gives to an IPv6 route without one.
+const DEFAULT_METRIC6: u32 = 1024;
+
+/// A route.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Route {
+    pub(crate) table: u32,
+    pub(crate) destination: IpNet,
+    pub(crate) metric: u32,
+    pub(crate) target: Target,
+}
+
+/// Where a route leads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Target {
+    /// To this next hop on the bridge.
+    Via(IpAddr),
+    /// To the bridge, with this source address.
+    Bridge(Option<IpAddr>),
+    /// On to the next rule.
+    Throw,
+    BlackHole,
+    Unreachable,
+    /// Somewhere that Weft never routes to.
+    Other,
+}
+
+/// A routing rule.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct RoutingRule {
+    pub(crate) action: Action,
+    pub(crate) priority: u32,
+    pub(crate) is_ipv4: bool,
+    /// The table that it names. A rule of Weft does so even if it looks up none or the main one,
+    /// to show whose it is.
+    pub(crate) table: u32,
+    pub(crate) from: Option<IpNet>,
+    pub(crate) to: Option<IpNet>,
+    pub(crate) interface: Option<String>,
+    pub(crate) mark: Option<u32>,
+    pub(crate) mask: Option<u32>,
+    pub(crate) protocol: Option<u8>,
+    pub(crate) source_port: Option<u16>,
+    pub(crate) destination_port: Option<u16>,
+    pub(crate) is_for_vrfs: bool,
+    pub(crate) is_inverted: bool,
+    /// Whether neither Weft nor the kernel has added it.
+    pub(crate) is_foreign: bool,
+}
+
+/// What a rule does. Rules are added in this order, so a lookup never lacks its exceptions.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Action {
+    #[default]
+    Nop,
+    Goto(u32),
+    /// Takes a route of the main table if its prefix is longer than this.
+    MainIfLonger(u32),
+    /// Takes a route of the main table if its interface is in a link group, as Weft's are.
+    MainIfGrouped,
+    Lookup,
+}
+
+impl RoutingRule {
+    /// Whether it is the rule that the kernel adds with the first VRF.
+    pub(crate) fn looks_up_vrfs(&self) -> bool {
+        self.is_for_vrfs && self.action == Action::Lookup
+    }
+
+    /// Whether it looks a table up for ordinary packets to one of these networks, as the rule of a
+    /// VPN does. A rule that names such a network, or a part of it, is meant for that network.
+    pub(crate) fn is_catch_all(&self, mut networks: impl Iterator<Item = IpNet>) -> bool {
+        // wg-quick selects with `not fwmark`, and other VPNs with `fwmark 0/<mask>`.
+        let is_for_some = self.from.is_some()
+            || self.interface.as_deref().is_some_and(|name| name != "lo")
+            || self.mark.is_some_and(|mark| mark != 0)
+            || self.protocol.is_some()
+            || self.is_for_vrfs;
+        let is_wider = |to: IpNet| networks.any(|network| to.contains(&network) && to != network);
+        !matches!(self.action, Action::Nop | Action::Goto(_))
+            && (self.is_inverted || (!is_for_some && self.to.is_none_or(is_wider)))
+    }
+}
+
+/// A route or a routing rule.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Routing {
+    Route(Route),
+    Rule(RoutingRule),
+    /// A rule that the kernel has ahead of one with the same priority, which it must follow.
+    Misplaced(RoutingRule),
+}
+
+/// Routes precede the rules that lead to them, and the wider routes that would take their packets.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Key {
+    Route(u32, Reverse<IpNet>, u32),
+    Rule(RoutingRule),
+}
+
+impl Object for Routing {
+    type Key = Key;
+
+    fn key(&self) -> Key {
+        match self {
+            Self::Route(route) => Key::Route(route.table, Reverse(route.destination), route.metric),
+            Self::Rule(rule) | Self::Misplaced(rule) => Key::Rule(rule.clone()),
+        }
+    }
+}
+
+/// Returns the rule that sends the packets with a mark to the table of the same number, and the
+/// default route of that table.
+pub(crate) fn marked(mark: u32, is_ipv4: bool, target: Target) -> [Routing; 2] {
+    let (destination, metric) = if is_ipv4 {
+        (Ipv4Net::default().into(), 0)
+    } else {
+        (Ipv6Net::default().into(), DEFAULT_METRIC6)
+    };
+    let route = Route {
+        table: mark,
+        destination,
+        metric,
+        target,
+    };
+    let rule = RoutingRule {
+        action: Action::Lookup,
+        priority: RULE_MARKED,
+        is_ipv4,
+        table: mark,
+        mark: Some(mark),
+        mask: Some(u32::MAX),
+        ..RoutingRule::default()
+    };
+    [Routing::Route(route), Routing::Rule(rule)]
+}
+
+/// Which of the kernel's routes and rules belong to one feature of one bridge.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Owner {
+    /// The routes of the main table whose metric has these upper 16 bits.
+    Metrics(u32),
+    /// This table, and the rules that name it.
+    Table(u32),
+    /// The same, and for each of those rules the [`Action::MainIfGrouped`] before it.
+    TableAfterMain(u32),
+    /// The results of [`marked`] whose mark has these upper 16 bits.
+    Marks(u32),
+}
+
+impl Owner {
+    /// Returns its own among `all` rules, which are in the kernel's order.
+    fn rules(self, all: &[RoutingRule], desired: &Tracked<Routing>) -> Vec<Routing> {
+        let mut own = Vec::new();
+        for (at, rule) in all.iter().enumerate().filter(|(_, rule)| !rule.is_foreign) {
+            let object = Routing::Rule(rule.clone());
+            let is_pair = |other: &RoutingRule, action, table| {
+                (other.priority, other.to) == (RULE_LEAKS, rule.to)
+                    && (other.action, other.table) == (action, table)
+            };
+            let is_own = match self {
+                Self::Metrics(_) => false,
+                Self::Table(table) => rule.table == table,
+                Self::Marks(prefix) => {
+                    rule.priority == RULE_MARKED
+                        && rule.mark == Some(rule.table)
+                        && rule.table & BRIDGE_BITS == prefix
+                }
+                Self::TableAfterMain(table) if rule.table == table => {
+                    let mut earlier = all[..at].iter();
+                    if !earlier.any(|other| is_pair(other, Action::MainIfGrouped, 0)) {
+                        own.push(Routing::Misplaced(rule.clone()));
+                        continue;
+                    }
+                    true
+                }
+                Self::TableAfterMain(table) => {
+                    let has_lookup = all.iter().any(|one| is_pair(one, Action::Lookup, table));
+                    is_pair(rule, Action::MainIfGrouped, 0)
+                        && (has_lookup || desired.has_key_of(&object))
+                }
+            };
+            own.extend(is_own.then_some(object));
+        }
+        own
+    }
+
+    /// Returns the tables in which it may have routes, given its `known` objects.
+    fn tables<'a>(self, known: impl Iterator<Item = &'a Routing>) -> BTreeSet<u32> {
+        let table = |object: &Routing| match object {
+            Routing::Route(route) => route.table,
+            Routing::Rule(rule) | Routing::Misplaced(rule) => rule.table,
+        };
+        match self {
+            Self::Metrics(_) => [MAIN_TABLE].into(),
+            Self::Table(table) | Self::TableAfterMain(table) => [table].into(),
+            Self::Marks(_) => known.map(table).collect(),
+        }
+    }
+
+    /// Whether a route in one of those tables, with the protocol `kernel`, is its own.
+    fn has(self, route: &Route) -> bool {
+        match self {
+            Self::Metrics(prefix) => route.metric & BRIDGE_BITS == prefix,
+            Self::Table(_) | Self::TableAfterMain(_) | Self::Marks(_) => true,
+        }
+    }
+}
+
+impl fmt::Display for Routing {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Route(route) => route.fmt(f),
+            Self::Rule(rule) | Self::Misplaced(rule) => rule.fmt(f),
+        }
+    }
+}
+
+impl fmt::Display for Route {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let to = self.destination;
+        match self.target {
+            Target::Via(next_hop) => write!(f, "route to {to} via {next_hop}")?,
+            Target::Bridge(_) | Target::Other => write!(f, "route to {to}")?,
+            Target::Throw => write!(f, "throw route to {to}")?,
+            Target::BlackHole => write!(f, "blackhole route to {to}")?,
+            Target::Unreachable => write!(f, "unreachable route to {to}")?,
+        }
+        if self.table != MAIN_TABLE {
+            write!(f, " in table {}", self.table)?;
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Display for RoutingRule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let version = if self.is_ipv4 { 4 } else { 6 };
+        write!(f, "IPv{version} routing rule {}:", self.priority)?;
+        let selectors = [
+            self.from.map(|from| format!("from {from}")),
+            self.to.map(|to| format!("to {to}")),
+            self.mark.map(|mark| format!("fwmark {mark:#x}")),
+            self.interface.as_ref().map(|name| format!("iif {name}")),
+            self.protocol.map(|number| format!("ipproto {number}")),
+            self.source_port.map(|port| format!("sport {port}")),
+            self.destination_port.map(|port| format!("dport {port}")),
+            self.is_for_vrfs.then(|| "l3mdev".to_owned()),
+        ];
+        for selector in selectors.into_iter().flatten() {
+            write!(f, " {selector}")?;
+        }
+        match self.action {
+            Action::Nop => write!(f, " nop"),
+            Action::Goto(priority) => write!(f, " goto {priority}"),
+            Action::MainIfLonger(_) | Action::MainIfGrouped => write!(f, " lookup main"),
+            Action::Lookup => write!(f, " lookup {}", self.table),
+        }
+    }
+}
