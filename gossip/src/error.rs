@@ -21,6 +21,9 @@ pub enum ConnectionError {
     /// The target needs QUIC, which only gateways speak.
     #[error("cannot dial over QUIC: this router is not a gateway")]
     NotGateway,
+    /// The dial was not sent, so that the provider of a public address sees no private one.
+    #[error("not dialled: only the public default route leads to this private address")]
+    Withheld,
     /// The two sides have no protocol version in common.
     #[error(transparent)]
     Hello(#[from] HelloError),

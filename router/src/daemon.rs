@@ -512,6 +512,23 @@ impl Daemon {
         }
     }
 
+    /// Passes an output to the transport. A dial that would send a private address to the
+    /// provider fails instead, unless the address was named or has worked. Its retries find a route
+    /// that is added later.
+    fn execute_transport(&mut self, output: weft_gossip::Output) {
+        if let weft_gossip::Output::Dial {
+            connection, target, ..
+        } = &output
+            && let Some(address) = target.address()
+            && self.node.is_unproven_dial(*connection)
+            && host::leaks_to_provider(address.ip(), self.transport.local_addr().ip())
+        {
+            let error = weft_gossip::ConnectionError::Withheld;
+            return self.transport.fail_dial(*connection, error);
+        }
+        drop(self.transport.execute(output));
+    }
+
     /// Executes the node's outputs in order.
     fn execute(&mut self) {
         self.node.reconcile();
@@ -523,7 +540,7 @@ impl Daemon {
         }
         while let Some(output) = self.node.poll_output() {
             match output {
-                Output::Transport(output) => drop(self.transport.execute(output)),
+                Output::Transport(output) => self.execute_transport(output),
                 Output::Data(command) => self.send_command(command),
                 Output::DnsClients(clients) => {
                     self.with_name_server(|server| server.set_clients(clients))

@@ -220,6 +220,11 @@ impl Node {
         self.last_input = Some(now);
     }
 
+    /// See [`weft_gossip::Mesh::is_unproven_dial`].
+    pub(crate) fn is_unproven_dial(&self, connection: ConnectionId) -> bool {
+        self.peers.network.mesh.is_unproven_dial(connection)
+    }
+
     /// Handles an event from the data plane.
     pub fn handle_data(&mut self, event: Event, now: Instant) {
         let Network {

@@ -7,8 +7,8 @@ use ipnet::IpNet;
 use libc::NETLINK_ROUTE;
 use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NetlinkPayload, NlasIterator};
 use netlink_packet_route::route::{
-    RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteNextHopAttribute, RouteProtocol,
-    RouteScope, RouteType, RouteVia,
+    RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteNextHopAttribute,
+    RouteProtocol, RouteScope, RouteType, RouteVia,
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rtnetlink::RouteMessageBuilder;
@@ -59,8 +59,28 @@ pub(crate) async fn device_towards(
 }
 
 /// Returns the output interface for packets from `source`, which may be unspecified, or `None` if
-/// there is no route. It does not block, because the kernel answers within `send`.
+/// there is no route. It does not block.
 pub fn interface_towards(destination: IpAddr, source: IpAddr) -> Option<String> {
+    let socket = netlink_sys::Socket::new(NETLINK_ROUTE).ok()?;
+    let route = route_towards(&socket, destination, source, RouteFlags::empty())?;
+    sys::name(socket.as_fd(), interface(&route)?).ok()
+}
+
+/// Whether packets from `source` take a default route. It does not block.
+pub fn takes_default_route(destination: IpAddr, source: IpAddr) -> bool {
+    let socket = netlink_sys::Socket::new(NETLINK_ROUTE).ok();
+    socket
+        .and_then(|socket| route_towards(&socket, destination, source, RouteFlags::FibMatch))
+        .is_some_and(|route| route.header.destination_prefix_length == 0)
+}
+
+/// Asks for a route without waiting, because the kernel answers within `send`.
+fn route_towards(
+    socket: &netlink_sys::Socket,
+    destination: IpAddr,
+    source: IpAddr,
+    flags: RouteFlags,
+) -> Option<RouteMessage> {
     let bits = IpNet::from(destination).prefix_len();
     let mut query = RouteMessageBuilder::<IpAddr>::new().destination_prefix(destination, bits);
     if !source.is_unspecified() {
@@ -70,20 +90,17 @@ pub fn interface_towards(destination: IpAddr, source: IpAddr) -> Option<String> 
         query = query.source_prefix(source, bits);
     }
 
-    let socket = netlink_sys::Socket::new(NETLINK_ROUTE).ok()?;
+    let mut query = query.build();
+    query.header.flags = flags;
+
     socket.set_nonblocking(true).ok()?;
-    batch::send(
-        &socket,
-        (RouteNetlinkMessage::GetRoute(query.build()), 0),
-        1,
-    )
-    .ok()?;
+    batch::send(socket, (RouteNetlinkMessage::GetRoute(query), 0), 1).ok()?;
     let (reply, _) = socket.recv_from_full().ok()?;
     let reply = batch::read(&reply).ok()?;
     let NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewRoute(route)) = reply.payload else {
         return None;
     };
-    sys::name(socket.as_fd(), interface(&route)?).ok()
+    Some(route)
 }
 
 /// Looks up the route for a destination, like `ip route get`.

@@ -219,6 +219,12 @@ impl Connector {
         }
     }
 
+    /// Whether a dial in progress goes to an [unproven](Dialer::is_unproven) address.
+    pub(crate) fn is_unproven(&self, id: ConnectionId) -> bool {
+        let dial = self.dials.get(&id);
+        dial.is_some_and(|dial| self.dialer.is_unproven(&dial.key))
+    }
+
     /// Starts the handshake on a successfully dialled connection.
     pub(super) fn dialed(
         &mut self,

@@ -400,6 +400,17 @@ impl Dialer {
             })
     }
 
+    /// Whether a candidate's address was only heard of: the operator has not named it, and its peer
+    /// has had no session there since this router started.
+    pub(crate) fn is_unproven(&self, key: &Key) -> bool {
+        let Some(candidate) = self.candidates.get(key) else {
+            return false;
+        };
+        let last_path = candidate.peer.and_then(|peer| self.peers.get(&peer)?.path);
+        let has_worked = last_path.is_some_and(|path| candidate.ip(key) == Some(path.address));
+        !has_worked && !self.is_named(key)
+    }
+
     /// Whether a candidate's peer has had a session since this router started.
     pub(super) fn has_had_session(&self, key: &Key) -> bool {
         let name = self.candidates.get(key).and_then(|one| one.peer);

@@ -262,6 +262,11 @@ impl Transport {
         None
     }
 
+    /// Reports a dial as failed, in place of executing it.
+    pub fn fail_dial(&mut self, connection: ConnectionId, error: ConnectionError) {
+        self.own.push_back(Input::DialFailed { connection, error });
+    }
+
     /// Waits until all send queues are empty and all closing connections have shut down. The caller
     /// should apply a timeout.
     pub async fn flush(&self) {
@@ -329,8 +334,7 @@ impl Transport {
                     .spawn(dial(connection, resolving, connect, reports))
             }
             (TransportKind::Quic, None) => {
-                let error = ConnectionError::NotGateway;
-                return self.own.push_back(Input::DialFailed { connection, error });
+                return self.fail_dial(connection, ConnectionError::NotGateway);
             }
         };
         self.connections

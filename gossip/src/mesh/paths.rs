@@ -7,6 +7,7 @@ use std::time::Instant;
 use super::Mesh;
 use crate::addresses::{NIC_LIMIT, Nic};
 use crate::dialer::Key;
+use crate::event::ConnectionId;
 use crate::peer::PeerName;
 use crate::record::{Record, expect_session};
 use crate::target::Target;
@@ -116,6 +117,12 @@ impl Mesh {
     pub fn last_address(&self, peer: PeerName) -> Option<IpAddr> {
         let target = self.connections.connector.dialer.last_used(peer)?;
         Some(target.address()?.ip())
+    }
+
+    /// Whether a dial goes to an address from a record or a token, at which this router has had no
+    /// session since it started.
+    pub fn is_unproven_dial(&self, connection: ConnectionId) -> bool {
+        self.connections.connector.is_unproven(connection)
     }
 
     /// The addresses of a peer at which the last dial has failed.

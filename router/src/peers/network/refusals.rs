@@ -32,6 +32,7 @@ pub(super) fn dial_error(error: &ConnectionError) -> DialError {
         | ConnectionError::Closed
         | ConnectionError::Removed
         | ConnectionError::OnlyProbesPass
+        | ConnectionError::Withheld
         | ConnectionError::Other(_) => DialError::NoAnswer,
     }
 }
@@ -120,6 +121,7 @@ impl Network {
             | ConnectionError::Closed
             | ConnectionError::Removed
             | ConnectionError::OnlyProbesPass
+            | ConnectionError::Withheld
             | ConnectionError::Other(_) => return None,
         })
     }

@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, UdpSocket};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use weft_api::{Code, Finding, Host, Problem, Severity};
+use weft_gossip::is_private;
 
 use super::taken_ports::{TakenPorts, missing_address};
 use crate::config::Ports;
@@ -113,6 +114,16 @@ pub fn address_towards(peer: IpAddr, listen: IpAddr) -> Option<IpAddr> {
     let socket = UdpSocket::bind((from, 0)).ok()?;
     socket.connect((peer, DISCARD)).ok()?;
     Some(socket.local_addr().ok()?.ip())
+}
+
+/// Whether packets for a private address would take the default route, from a public address. They
+/// cannot arrive across the internet, and providers lock the servers that send them.
+#[must_use]
+pub fn leaks_to_provider(peer: IpAddr, listen: IpAddr) -> bool {
+    is_private(peer)
+        && address_towards(peer, listen).is_some_and(|source| {
+            !is_private(source) && weft_fastpath::takes_default_route(peer, source)
+        })
 }
 
 /// Returns the gateway of the default route for IPv4.

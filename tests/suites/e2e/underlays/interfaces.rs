@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use weft_tests::host::{attach_each, cluster, wait_all_on};
 use weft_tests::problems::{Code, in_doctor, wait_problem};
 use weft_tests::traffic::{carry, pattern};
-use weft_tests::{Fabric, Host, deadline, scenario};
+use weft_tests::{Fabric, Host, Machine, deadline, scenario};
 
 use super::{LIMIT, shell};
 
@@ -55,6 +55,43 @@ fn a_founder_takes_the_mtu_of_the_interfaces_that_its_settings_name() -> Result<
             ensure!(found == expected, "{flag} beside {mtu} bytes gives {found}");
         }
         Ok(())
+    })
+}
+
+#[test]
+fn a_public_host_dials_a_discovered_private_address_only_by_a_narrower_route() -> Result<()> {
+    scenario(|fabric| {
+        let office = fabric.host_on("office", &[0])?;
+        let provider = fabric.host_on("provider", &[0, 1])?;
+        let rented = fabric.host_on("rented", &[1])?;
+        let gateway = provider.address();
+        shell(&office, &format!("ip route add default via {gateway}"))?;
+        shell(
+            &provider,
+            "echo 1 > /proc/sys/net/ipv4/ip_forward
+             ip address add 203.0.113.1/24 dev eth1
+             nft 'table ip seen { chain in { type filter hook prerouting priority 0
+               iifname eth1 ip daddr 10.0.0.0/8 counter; }; }'",
+        )?;
+        shell(
+            &rented,
+            "ip -4 address flush dev eth1
+             ip address add 203.0.113.10/24 dev eth1
+             ip route add default via 203.0.113.1",
+        )?;
+        let office = Machine::start(fabric, office)?;
+        let rented = Machine::start(fabric, rented)?;
+        office.shell("./weft init")?;
+        let refused = rented.run("./weft join -", &office.shell("./weft token")?)?;
+        ensure!(
+            refused.code == 4 && refused.stderr.contains("not dialled"),
+            "{refused:?}"
+        );
+        let seen = shell(&provider, "nft list table ip seen")?;
+        ensure!(seen.contains("packets 0 "), "{seen}");
+
+        rented.shell("ip route add 10.99.0.0/16 via 203.0.113.1")?;
+        rented.host().wait_reaches(&["office"], LIMIT).map(drop)
     })
 }
 

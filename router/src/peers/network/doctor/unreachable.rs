@@ -147,7 +147,17 @@ fn hint_problem(network: &Network, addresses: &[String]) -> Option<Problem> {
         .iter()
         .filter_map(Target::address)
         .all(|hint| is_private(hint.ip()));
-    let (text, remedy) = if are_all_private {
+    let mut dials = network.mesh.connections();
+    let is_withheld = dials.any(|dial| dial.error == Some(ConnectionError::Withheld));
+    let (text, remedy) = if are_all_private && is_withheld {
+        (
+            format!(
+                "the token has only private addresses ({tried}), which are not dialled from a \
+                 public one by the default route"
+            ),
+            format!("run `{add}` with an address at which this host reaches that one"),
+        )
+    } else if are_all_private {
         (
             format!("the token has only private addresses ({tried}), and none answers"),
             format!(
