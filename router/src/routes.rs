@@ -35,6 +35,7 @@ use crate::peers::network::Network;
 use crate::policy::host_ports::HostPorts;
 use crate::vip::PlanContext;
 use admission::Objection;
+pub use admission::check_announced;
 use entries::{RouteApproval, RouteWithdrawal, RoutedSubnet, SubnetId, id_of, subnet_of};
 pub(crate) use known::Announcer;
 pub use known::SavedRoutes;

@@ -180,6 +180,7 @@ pub(super) fn run(
     let is_untouched = plan.is_first || (plan.is_new && installed.is_empty());
     let mut forced_range = None;
     if let Some(config) = plan.config() {
+        conflicts::check_routed_subnets(&config, &plan)?;
         if is_untouched && !had_bridge {
             forced_range = conflicts::check_first(&config, &plan, token.is_some(), flags.force)?;
         } else if !is_untouched {

@@ -1,6 +1,7 @@
 //! Decides which announcements this router follows. Every router decides for itself, and trusts no
 //! announcer.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
@@ -72,6 +73,27 @@ pub(super) fn check(subnet: IpNet, ranges: &[IpNet]) -> Result<(), Objection> {
     } else {
         Ok(())
     }
+}
+
+/// Checks the subnets that a host is to announce, as every router will.
+///
+/// # Errors
+/// The first subnet that no router would follow, with the reason.
+pub fn check_announced(subnets: &[IpNet], ranges: &[IpNet]) -> Result<(), String> {
+    for (index, subnet) in BTreeSet::from_iter(subnets).into_iter().enumerate() {
+        let verdict = if index < LIMIT {
+            check(*subnet, ranges)
+        } else {
+            Err(Objection::TooMany)
+        };
+        match verdict {
+            // Without IPAM, the addresses that containers will be given decide.
+            Err(Objection::OtherVersion) if ranges.is_empty() => {}
+            Err(objection) => return Err(format!("{subnet} cannot be routed: {objection}")),
+            Ok(()) => {}
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

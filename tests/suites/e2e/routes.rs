@@ -402,7 +402,16 @@ fn a_members_route_needs_the_approval_of_an_admin_who_cannot_allow_the_default_r
         wait_routes(host, &[])?;
 
         admin.weft("route 0.0.0.0/0 host2")?;
-        member.weft("init --routed-subnets 0.0.0.0/0")?;
+        let config = member.shell("cat /etc/weft/weft.toml")?;
+        for (subnet, reason) in [
+            ("0.0.0.0/0", "default route"),
+            ("10.33.0.0/24", "container range"),
+            ("2001:db8::/64", "IP version"),
+        ] {
+            member.says(&format!("init --routed-subnets {subnet}"), 1, reason)?;
+            ensure!(member.shell("cat /etc/weft/weft.toml")? == config);
+        }
+        member.shell("sed -i s,192.0.2.0/24,0.0.0.0/0, /etc/weft/weft.toml; ./weft init")?;
         host.wait_status("the refusal", SOON, |status| {
             status["problems"].to_string().contains("default route")
         })?;

@@ -16,8 +16,8 @@ use nix::sys::socket::{
 use weft_api::DNS_ADDRESS;
 use weft_gossip::Target;
 use weft_router::config::Config;
-use weft_router::daemon;
 use weft_router::store::State;
+use weft_router::{daemon, routes};
 
 use super::plan::Plan;
 use crate::ports;
@@ -81,6 +81,18 @@ pub(super) fn check_first(
         check_underlay(config, &plan.hints)?;
     }
     Ok(config.range.filter(|_| takes_from_lan))
+}
+
+/// Refuses new routed subnets that no router would follow. The router itself starts with them, and
+/// only reports a problem.
+pub(super) fn check_routed_subnets(config: &Config, plan: &Plan) -> Result<()> {
+    let ranges = Vec::from_iter(config.ranges());
+    if plan.changes.get("routed-subnets").is_some()
+        && let Err(reason) = routes::check_announced(&config.routed_subnets, &ranges)
+    {
+        bail!("{reason}; correct --routed-subnets. This host is unchanged");
+    }
+    Ok(())
 }
 
 /// Who has chosen the range.
