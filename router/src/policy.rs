@@ -37,6 +37,7 @@ mod kubernetes;
 mod lagging;
 mod leases;
 pub(crate) mod networks;
+mod nodes;
 mod others;
 mod permits;
 mod reference;
@@ -459,6 +460,7 @@ impl PolicyEngine {
     pub(crate) fn peers_changed(&mut self, changed: &BTreeSet<PeerName>) {
         self.kubernetes.peers_changed(changed);
         self.networks.peers_changed(changed);
+        self.applied.nodes.peers_changed(changed);
     }
 
     /// Applies an update from `weft-kube`, whose `policies` are readable. Returns whether the state
@@ -607,6 +609,7 @@ impl PolicyEngine {
     /// Returns whether a set in the kernel has changed.
     pub(crate) fn move_addresses(&mut self, network: &Network, settings: &Settings) -> bool {
         self.changed |= self.kubernetes.follow_leases(network, settings);
+        self.changed |= self.applied.nodes.follow(network);
         let sources = [
             &mut self.kubernetes.pods.addresses,
             &mut self.applied.remote.addresses,

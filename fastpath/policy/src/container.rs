@@ -16,6 +16,9 @@ pub(crate) const DEFAULT_NAMESPACE: &str = "default";
 /// labels.
 pub(crate) const NAMESPACE_LABEL: &str = "kubernetes.io/metadata.name";
 
+/// The label that holds the nickname of a host, which has no other labels.
+pub(crate) const HOST_LABEL: &str = "kubernetes.io/hostname";
+
 /// The longest name of a namespace, in bytes.
 const NAMESPACE_LIMIT: usize = 63;
 
@@ -70,6 +73,16 @@ impl Pod {
             labels,
             addresses,
             ports,
+        }
+    }
+
+    /// Describes a host, for [`Objects::nodes`]. No container has a space in its name.
+    pub fn host(nickname: &str, addresses: BTreeSet<IpAddr>) -> Self {
+        Self {
+            name: format!("host {nickname}"),
+            labels: labels([(HOST_LABEL, nickname)]),
+            addresses,
+            ..Self::default()
         }
     }
 

@@ -1,6 +1,7 @@
 //! Reads policies from the documents of a file, as `kubectl apply` and the Kubernetes API server
 //! would.
 
+mod cluster;
 mod field;
 mod spec;
 
@@ -15,6 +16,7 @@ use field::{Field, Invalid};
 
 const API_VERSION: &str = "networking.k8s.io/v1";
 const KIND: &str = "NetworkPolicy";
+const CLUSTER_KIND: &str = "ClusterNetworkPolicy";
 
 /// The fields of `metadata` that do not affect a policy. The API server writes most of them.
 const OTHER_METADATA: [&str; 12] = [
@@ -37,8 +39,8 @@ const OTHER_METADATA: [&str; 12] = [
 pub struct Manifest {
     /// The policies, in the order of the file.
     pub policies: Vec<Object>,
-    /// The namespace and the name of each policy.
-    names: BTreeSet<(String, String)>,
+    /// The kind, the namespace and the name of each policy.
+    names: BTreeSet<(Kind, String, String)>,
     /// The number of objects of each other kind.
     skipped: BTreeMap<String, usize>,
     /// The network policies of other APIs, such as Calico's.
@@ -79,10 +81,19 @@ impl Manifest {
     /// Returns the document from which [`Self::extend`] and `kubectl apply` read these policies.
     pub fn export(policies: &[Object]) -> Value {
         let item = |policy: &Object| {
+            let (version, metadata) = match policy.kind {
+                Kind::NetworkPolicy => (
+                    API_VERSION,
+                    json!({"name": policy.name, "namespace": namespace_name(&policy.namespace)}),
+                ),
+                Kind::ClusterNetworkPolicy => {
+                    (cluster::API_VERSIONS[0], json!({"name": policy.name}))
+                }
+            };
             json!({
-                "apiVersion": API_VERSION,
+                "apiVersion": version,
                 "kind": policy.kind,
-                "metadata": {"name": policy.name, "namespace": namespace_name(&policy.namespace)},
+                "metadata": metadata,
                 "spec": policy.spec,
             })
         };
@@ -134,7 +145,7 @@ impl Manifest {
             .as_str()
             .filter(|name| !name.is_empty());
         let shown = name.map_or_else(|| position.to_owned(), |name| format!("{kind} {name}"));
-        if is_meant_as_policy(version, kind) {
+        if is_meant_as_policy(version, kind) || cluster::is_meant(version, kind) {
             let added = self.add_policy(&root, (version, kind), namespace);
             return added.map_err(|invalid| ManifestError {
                 object: shown,
@@ -155,22 +166,43 @@ impl Manifest {
         (version, kind): (&str, &str),
         namespace: Option<&str>,
     ) -> Result<(), Invalid> {
+        let is_of_cluster = cluster::is_meant(version, kind);
+        let (versions, expected) = if is_of_cluster {
+            (&cluster::API_VERSIONS[..], CLUSTER_KIND)
+        } else {
+            (&[API_VERSION][..], KIND)
+        };
         root.get("apiVersion").ensure(
-            version == API_VERSION,
-            format!("change '{version}' to {API_VERSION}"),
+            versions.contains(&version),
+            format!("change '{version}' to {}", versions[0]),
         )?;
         root.get("kind")
-            .ensure(kind == KIND, format!("change '{kind}' to {KIND}"))?;
+            .ensure(kind == expected, format!("change '{kind}' to {expected}"))?;
         root.has_only(&["apiVersion", "kind", "metadata", "spec", "status"])?;
         let metadata = root.get("metadata");
-        let (namespace, name) = read_metadata(&metadata, namespace)?;
-        let is_new = self.names.insert((namespace.clone(), name.to_owned()));
+        let kind = if is_of_cluster {
+            let field = metadata.get("namespace");
+            field.ensure(
+                field.text()?.is_empty(),
+                "a ClusterNetworkPolicy has none; select namespaces in spec.subject",
+            )?;
+            Kind::ClusterNetworkPolicy
+        } else {
+            Kind::NetworkPolicy
+        };
+        let (namespace, name) = read_metadata(&metadata, namespace.filter(|_| !is_of_cluster))?;
+        let is_new = self
+            .names
+            .insert((kind, namespace.clone(), name.to_owned()));
         metadata
             .get("name")
             .ensure(is_new, "there are two policies of this name; rename one")?;
-        let spec = spec::read(&root.get("spec"))?;
+        let spec = match kind {
+            Kind::NetworkPolicy => spec::read(&root.get("spec"))?,
+            Kind::ClusterNetworkPolicy => cluster::read(&root.get("spec"))?,
+        };
         self.policies.push(Object {
-            kind: Kind::NetworkPolicy,
+            kind,
             namespace,
             name: name.to_owned(),
             spec,

@@ -172,10 +172,19 @@ fn isolate_all(object: &Object, groups: &mut Groups<'_>) -> Policy {
 }
 
 impl Object {
-    /// Returns a `NetworkPolicy` that isolates the same pods in the same directions, and allows
-    /// nothing.
+    /// Returns a policy that isolates the same pods in the same directions, and allows nothing. A
+    /// `ClusterNetworkPolicy` keeps its `Deny` rules for that.
     #[must_use]
     pub fn without_rules(&self) -> Self {
+        if self.kind == Kind::ClusterNetworkPolicy {
+            let mut denying = self.clone();
+            for direction in Direction::ALL {
+                if let Some(Value::Array(rules)) = denying.spec.get_mut(direction.as_str()) {
+                    rules.retain(|rule| rule["action"] == "Deny");
+                }
+            }
+            return denying;
+        }
         let spec = &self.spec;
         // Without `policyTypes`, a policy isolates egress only if it has egress rules. These are
         // removed here, so the types must be spelt out.

@@ -217,14 +217,32 @@ impl<'a> Groups<'a> {
         [only_with, only_without]
     }
 
+    /// Returns the group of the [doubtful](Self::doubtful) containers of several namespaces; `None`
+    /// if there are none.
+    pub(crate) fn doubtful_in(&mut self, within: &Selector, selector: &Selector) -> Option<usize> {
+        if !self.has_image_labels() {
+            return None;
+        }
+        let namespaces = self.namespaces(within).into_iter();
+        let doubtful = namespaces.flat_map(|namespace| self.doubtful(namespace, selector));
+        let members: BTreeSet<u32> = doubtful.flatten().collect();
+        let name =
+            format!("containers {selector} of namespaces {within} by the labels of their images");
+        (!members.is_empty()).then(|| self.find_or_add(name, members))
+    }
+
+    /// Outside Kubernetes, the namespace `default` always exists, and is stored as "".
+    pub(crate) fn is_kubernetes(&self) -> bool {
+        !self.objects.namespaces.contains_key("")
+    }
+
     /// Returns the group of the pods that a selector matches, with and without the labels of their
     /// images.
     pub(crate) fn pods(&mut self, within: &Within<'_>, selector: &Selector) -> usize {
-        // Outside Kubernetes, the namespace `default` always exists, and is stored as "".
-        let noun = if self.objects.namespaces.contains_key("") {
-            "containers"
-        } else {
+        let noun = if self.is_kubernetes() {
             "pods"
+        } else {
+            "containers"
         };
         let name = match within {
             Within::Namespace("") => format!("containers {selector}"),

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::container::namespace_name;
 use crate::label::PORT_PREFIX;
-use crate::object::{Object, Objects, Pod};
+use crate::object::{Kind, Object, Objects, Pod};
 use crate::selector::Selector;
 
 impl Objects {
@@ -26,7 +26,9 @@ impl Objects {
             review.run();
             review.notes
         };
-        self.policies.iter().flat_map(of_policy).collect()
+        let all = self.policies.iter();
+        let namespaced = all.filter(|policy| policy.kind == Kind::NetworkPolicy);
+        namespaced.flat_map(of_policy).collect()
     }
 }
 

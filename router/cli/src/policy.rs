@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Context as _;
 use weft_api::{DeniedConnection, PolicyView, Request, Response};
-use weft_policy::{Manifest, Object, namespace_name};
+use weft_policy::{Kind, Manifest, Object, namespace_name};
 
 use super::args::{PolicyCommand, Signing};
 use super::{Context, cluster_entry, error::CliError, table::Table};
@@ -119,7 +119,14 @@ impl Applied {
                 namespace.is_none_or(|given| given == own),
                 "{name} is not in the given --namespace"
             );
-            let id = format!("{own}/{bare}");
+            let mut id = format!("{own}/{bare}");
+            if !self.policies.contains_key(&id) && namespace.is_none() {
+                let bare = name.strip_prefix(AppliedPolicy::CLUSTER_PREFIX);
+                let of_cluster = [AppliedPolicy::CLUSTER_PREFIX, bare.unwrap_or(name)].concat();
+                if bare.is_some() || self.policies.contains_key(&of_cluster) {
+                    id = of_cluster;
+                }
+            }
             anyhow::ensure!(
                 self.policies.contains_key(&id),
                 "there is no policy {id}, so nothing was removed; see `weft policy show`"
@@ -140,9 +147,13 @@ impl Applied {
         let prefix = namespace
             .map(|namespace| AppliedPolicy::id_of(namespace, ""))
             .unwrap_or_default();
+        self.remove_prefixed(&prefix)
+    }
+
+    fn remove_prefixed(&self, prefix: &str) -> Change {
         self.policies
             .keys()
-            .filter(|id| id.starts_with(&prefix))
+            .filter(|id| id.starts_with(prefix))
             .map(|id| (id.clone(), None))
             .collect()
     }
@@ -175,19 +186,18 @@ fn apply(
     let mut change = Change::new();
     if prunes {
         let applied = Applied::fetch(context)?;
-        let namespaces: BTreeSet<&str> = manifest
-            .policies
-            .iter()
-            .map(|policy| &*policy.namespace)
-            .collect();
+        let scope = |policy: &Object| match policy.kind {
+            Kind::NetworkPolicy => AppliedPolicy::id_of(&policy.namespace, ""),
+            Kind::ClusterNetworkPolicy => AppliedPolicy::CLUSTER_PREFIX.to_owned(),
+        };
+        let scopes: BTreeSet<String> = manifest.policies.iter().map(scope).collect();
         // The policies of the files overwrite their tombstones below.
-        for namespace in namespaces {
-            change.extend(applied.remove_all(Some(namespace)));
+        for scope in scopes {
+            change.extend(applied.remove_prefixed(&scope));
         }
     }
     for policy in &manifest.policies {
-        let id = AppliedPolicy::id_of(&policy.namespace, &policy.name);
-        change.insert(id, Some(policy.into()));
+        change.insert(AppliedPolicy::id(policy), Some(policy.into()));
     }
     notes.extend(manifest.notes());
     submit(context, change, notes, signing)

@@ -3,7 +3,7 @@
 //! Cluster entries are the signed, last-writer-wins map of cluster-wide configuration. The API
 //! carries them in hexadecimal. A *tombstone* is the entry that a deletion leaves.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use weft_api::{ApiError, EntryState, ListedEntry, Response, parse_full_name};
@@ -12,6 +12,7 @@ use weft_gossip::{AdminError, ClusterEntries, ClusterEntry, EntryError};
 use super::calls::{Attempt, Calls, Success, reject};
 use crate::api::{Failure, done};
 use crate::entries::{self, author, conflict, unreachable_peer};
+use crate::peers::entries::Software;
 use crate::peers::network::joining;
 use crate::policy::entries::AppliedPolicy;
 use crate::reconcile::Pending;
@@ -53,6 +54,7 @@ impl Calls<'_> {
                 return Err(unreadable().into());
             }
         }
+        self.check_cluster_policies(&policies)?;
         let applied = self.local.policies.applied();
         lines.extend(applied.check(&policies, &self.local.workloads())?);
 
@@ -95,6 +97,41 @@ impl Calls<'_> {
         reject(format!(
             "{conflicts}; to overwrite it, run the command again"
         ))
+    }
+
+    /// Refuses a new `ClusterNetworkPolicy` that some host would not enforce.
+    fn check_cluster_policies(
+        &self,
+        change: &BTreeMap<String, Option<AppliedPolicy>>,
+    ) -> Result<(), Failure> {
+        let mut new = change.iter().filter(|(_, policy)| policy.is_some());
+        if !new.any(|(id, _)| id.starts_with(AppliedPolicy::CLUSTER_PREFIX)) {
+            return Ok(());
+        }
+        if self.local.policies.has_kubernetes() {
+            let text = "this cluster gets its policies from Kubernetes; apply a \
+                        ClusterNetworkPolicy with kubectl";
+            return Err(ApiError::failed(text).into());
+        }
+        self.check_all_have([0, 3], "a ClusterNetworkPolicy")
+    }
+
+    /// Fails while a host is older than `release`, the first that reads `what`.
+    fn check_all_have(&self, release: [u32; 2], what: &str) -> Result<(), Failure> {
+        let network = &self.peers.network;
+        let old: BTreeSet<&str> = network
+            .mesh
+            .records()
+            .filter(|record| !network.is_other_cluster(record.name))
+            .filter(|record| Software::is_older(record, release))
+            .map(|record| record.nickname.as_str())
+            .collect();
+        if old.is_empty() {
+            return Ok(());
+        }
+        let old = Vec::from_iter(old).join(", ");
+        let text = format!("Weft on {old} is too old for {what}; upgrade it, or remove the host");
+        Err(ApiError::failed(text).into())
     }
 
     /// Validates a new VIP for the containers with a given name, and returns hints.

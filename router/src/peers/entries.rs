@@ -149,10 +149,6 @@ impl Software {
     /// Reports a peer that is more than one minor version from this router. Such versions may
     /// exchange traffic, but nothing says that they enforce the same rules.
     pub(crate) fn skew(record: &Record) -> Option<Problem> {
-        let series = |version: &str| {
-            let mut numbers = version.split('.').map(str::parse::<u32>);
-            Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
-        };
         let version = Self::version_of(record)?;
         let theirs = series(&version)?;
         let ours = series(env!("CARGO_PKG_VERSION"))?;
@@ -168,6 +164,18 @@ impl Software {
         let remedy = format!("upgrade {older}, by one minor version at a time");
         Some(Problem::error(Code::VersionMismatch, nickname, text, remedy).about([record.name]))
     }
+
+    /// Whether a record names a version before this major and minor number.
+    pub(crate) fn is_older(record: &Record, release: [u32; 2]) -> bool {
+        let version = Self::version_of(record).unwrap_or_default();
+        series(&version).is_some_and(|own| own < release.into())
+    }
+}
+
+/// Returns the major and the minor number of a version.
+fn series(version: &str) -> Option<(u32, u32)> {
+    let mut numbers = version.split('.').map(str::parse::<u32>);
+    Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
 }
 
 impl RecordEntry for Software {

@@ -17,6 +17,7 @@ use weft_gossip::{ClusterEntries, ClusterEntry, RecordEntry as _};
 use weft_policy::{Kind, Object, Objects, Pod, Policies, is_namespace, namespace_of};
 
 use super::entries::{AppliedPolicy, PolicyHash};
+use super::nodes::Nodes;
 use super::remote::{RemoteContainers, built_in_labels};
 use super::{LocalContainer, Workloads};
 use crate::containers::names::namespace;
@@ -38,6 +39,8 @@ pub(crate) struct AppliedPolicies {
     hash: PolicyHash,
     /// The containers on other hosts, as these policies see them.
     pub(super) remote: RemoteContainers,
+    /// The hosts, for the peer `nodes`.
+    pub(super) nodes: Nodes,
 }
 
 impl AppliedPolicies {
@@ -98,6 +101,8 @@ impl AppliedPolicies {
             }
         }
         self.keep_isolation(isolated);
+        let in_force = self.in_force.values().map(|(_, object)| object);
+        self.nodes.set_policies(in_force.chain(&self.isolation));
         true
     }
 
@@ -115,7 +120,8 @@ impl AppliedPolicies {
             .collect();
         for object in previous.into_iter().chain(isolated) {
             let mut unreadable = self.unreadable.keys();
-            if !unreadable.any(|id| could_select(id, &object.namespace)) {
+            let is_of_cluster = object.kind == Kind::ClusterNetworkPolicy;
+            if !is_of_cluster && !unreadable.any(|id| could_select(id, &object.namespace)) {
                 continue;
             }
             if covered.insert(selection(&object)) {
@@ -214,6 +220,7 @@ impl AppliedPolicies {
             return None;
         }
         let mut objects = with_containers(self.enforced(), workloads, &mut self.remote);
+        objects.nodes = self.nodes.all(workloads);
         for (pod, container) in objects.pods.iter_mut().zip(&workloads.here) {
             // Any admin can apply a policy, which must not override Kubernetes policies.
             if has_kubernetes && container.pod.is_some() {
@@ -231,7 +238,7 @@ impl AppliedPolicies {
     /// Returns the policies in force, from the entries whose ID is wanted.
     fn objects(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<Object> {
         let wanted = self.in_force.iter().filter(|(id, _)| is_wanted(id));
-        wanted.map(|(_, (_, object))| object.clone()).collect()
+        wanted.map(|(_, (_, object))| as_shown(object)).collect()
     }
 
     /// Returns the current version of each policy by ID; `None` if it is unreadable.
@@ -255,7 +262,7 @@ impl AppliedPolicies {
         let mut new = Vec::new();
         for (id, policy) in change {
             if let Some(policy) = policy {
-                new.push(parse(id, policy)?);
+                new.push(as_shown(&parse(id, policy)?));
             }
         }
         if new.is_empty() {
@@ -310,17 +317,27 @@ fn hash<'a>(entries: impl Iterator<Item = &'a ClusterEntry>) -> PolicyHash {
     u64::from_be_bytes(*digest.first_chunk().expect("a digest has 32 bytes"))
 }
 
-/// Whether the entry with this ID can select containers in this namespace. An ID without one, from
-/// a later version, stands for all.
+/// Whether the entry with this ID can select containers in this namespace. An ID without one stands
+/// for all.
 fn could_select(id: &str, namespace: &str) -> bool {
     id.split_once('/')
         .is_none_or(|(own, _)| namespace_of(Some(own)) == namespace)
 }
 
+/// Returns a policy under the name that verdicts show. That of a `ClusterNetworkPolicy` must differ
+/// from those in the namespace `default`.
+fn as_shown(object: &Object) -> Object {
+    let mut shown = object.clone();
+    if object.kind == Kind::ClusterNetworkPolicy {
+        shown.name = AppliedPolicy::id(object);
+    }
+    shown
+}
+
 /// Returns a policy without its rules, under a name that says so.
 fn isolation(object: &Object) -> Object {
     Object {
-        name: format!("removed:{}", object.name),
+        name: format!("removed:{}", as_shown(object).name),
         ..object.without_rules()
     }
 }
@@ -370,15 +387,13 @@ fn parse(id: &str, policy: &AppliedPolicy) -> Result<Object, ApiError> {
     let mut object: Object = serde_json::from_str(&policy.0)
         .map_err(|error| ApiError::usage(format!("{id}: {error}")))?;
     // '/' ends the namespace in an ID, and ':' marks generated names such as `removed:NAME`.
-    if object.kind != Kind::NetworkPolicy
-        || !(object.namespace.is_empty() || is_namespace(&object.namespace))
-        || object.name.contains(['/', ':'])
-    {
-        let text = "only a NetworkPolicy in a valid namespace can be applied, and its name must \
-                    not contain '/' or ':'";
+    let is_namespaced = object.kind == Kind::NetworkPolicy && is_namespace(&object.namespace);
+    if !(object.namespace.is_empty() || is_namespaced) || object.name.contains(['/', ':']) {
+        let text = "only a NetworkPolicy has a namespace, which must be valid, and no name may \
+                    contain '/' or ':'";
         return Err(ApiError::failed(format!("{}: {text}", object.name)));
     }
-    if id != AppliedPolicy::id_of(&object.namespace, &object.name) {
+    if id != AppliedPolicy::id(&object) {
         return Err(ApiError::failed(format!(
             "{id} holds another policy, {}",
             object.full_name()

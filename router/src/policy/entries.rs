@@ -6,7 +6,7 @@ use weft_gossip::{Record, RecordEntry};
 use weft_policy::{Object, namespace_name};
 use weft_schema::{Kind, record as wire};
 
-/// One `NetworkPolicy` from `weft policy apply`: an [`Object`] as JSON.
+/// One policy from `weft policy apply`: an [`Object`] as JSON.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AppliedPolicy(pub String);
 
@@ -15,7 +15,21 @@ impl AppliedPolicy {
     /// routers that have lost their policies that there are none.
     pub const NONE: &str = "none";
 
-    /// Returns the ID of a policy's entry, `NAMESPACE/NAME`. An empty namespace is `default`.
+    /// What precedes the name in the ID of a `ClusterNetworkPolicy`, and wherever it is shown.
+    pub const CLUSTER_PREFIX: &str = "cluster:";
+
+    /// Returns the ID of the entry for a policy of either kind.
+    #[must_use]
+    pub fn id(policy: &Object) -> String {
+        match policy.kind {
+            weft_policy::Kind::NetworkPolicy => Self::id_of(&policy.namespace, &policy.name),
+            weft_policy::Kind::ClusterNetworkPolicy => {
+                format!("{}{}", Self::CLUSTER_PREFIX, policy.name)
+            }
+        }
+    }
+
+    /// Returns the ID of a `NetworkPolicy`, `NAMESPACE/NAME`. An empty namespace is `default`.
     #[must_use]
     pub fn id_of(namespace: &str, name: &str) -> String {
         format!("{}/{name}", namespace_name(namespace))
@@ -31,7 +45,7 @@ impl From<&Object> for AppliedPolicy {
 impl RecordEntry for AppliedPolicy {
     const KIND: u16 = Kind::AppliedPolicy as u16;
     const LARGE: bool = true;
-    /// The result of [`AppliedPolicy::id_of`].
+    /// The result of [`AppliedPolicy::id`].
     type Id = String;
 }
 

@@ -38,7 +38,11 @@ impl PolicyEngine {
             .iter()
             .map(applied::pod)
             .chain(workloads.names.elsewhere().map(remote));
-        let policies = Objects::of_containers(pods.collect(), self.applied.enforced()).resolve();
+        let objects = Objects {
+            nodes: self.applied.nodes.all(workloads),
+            ..Objects::of_containers(pods.collect(), self.applied.enforced())
+        };
+        let policies = objects.resolve();
         // No container has an endpoint of Kubernetes, so the local ones begin at index 0.
         let no_pods = vec![None; workloads.here.len()];
         let (enforcement, _) = self.compile(policies, no_pods, Some(0), bridge, workloads);

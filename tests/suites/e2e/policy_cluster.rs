@@ -1,7 +1,7 @@
 //! Policies are cluster state: they apply on every host, outlive the host they were applied on, and
 //! report what they deny.
 
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::process::Command;
 use std::time::Duration;
 
@@ -518,5 +518,74 @@ fn an_export_changes_nothing_in_its_cluster_and_restores_the_policies_in_a_new_o
             );
         }
         Ok(())
+    })
+}
+
+#[test]
+fn the_example_fence_keeps_a_later_project_from_every_address_of_every_host() -> Result<()> {
+    scenario(|fabric| {
+        let mut hosts = fabric.hosts(2)?;
+        let nas = fabric.host("nas")?;
+        host::mesh(&mut hosts, &[])?;
+        let mut echoes = Vec::new();
+        for machine in hosts.iter().chain([&nas]) {
+            echoes.push(Echo::start(machine.netns())?);
+        }
+        for host in &hosts {
+            host.expect(&["expose"])?;
+        }
+        // The hosts' LAN stays outside `networks`, so that only `nodes` can close them.
+        let lan = format!("{}/32", nas.address());
+        let fence = include_str!("../../../examples/docker/fence.yaml")
+            .replace("192.168.1.0/24", &lan)
+            .replace("192.168.1.50/32", &lan)
+            .replace(
+                "{tcp: {destinationPort: {number: 445",
+                "{udp: {destinationPort: {number: 445",
+            )
+            .replace("445", &ECHO_PORT.to_string());
+        let attach = |project: &str, host: &Host| -> Result<Container> {
+            let mut container = fabric.container(project)?;
+            host.attach_with(&mut container, &["--name", "app", "--namespace", project])?;
+            Ok(container)
+        };
+        let backup = attach("backup", &hosts[1])?;
+        echoes.push(Echo::start(backup.netns())?);
+        let wait = |from: &Container, to: Ipv4Addr, is_open: bool| {
+            let what = format!("{} to {to} is open: {is_open}", from.name());
+            let holds = || Ok(udp_round_trip(from.netns(), to, b"fence")? == is_open);
+            deadline::until_true(&what, SOON, holds).map(drop)
+        };
+        wait(&backup, hosts[0].address(), true)?;
+        apply(fabric, &hosts[0], &fence)?;
+        wait_policies(&hosts[1], &["cluster:nas", "cluster:fence"])?;
+
+        let later = attach("later", &hosts[0])?;
+        wait(&later, backup.address(), true)?;
+        wait(&backup, nas.address(), true)?;
+        wait(&backup, hosts[0].address(), false)?;
+        let mut closed = vec![nas.address()];
+        for (number, host) in (1..).zip(&hosts) {
+            let added = Ipv4Addr::new(10, 99, 0, 200 + number);
+            host.netns().ip(&format!("addr add {added}/24 dev eth0"))?;
+            let bridge = host.status()?["peer"]["bridge_addresses"][0].clone();
+            closed.extend([host.address(), added, serde_json::from_value(bridge)?]);
+        }
+        for address in &closed {
+            let address = address.to_string();
+            deadline::until_true(&format!("{address} is denied"), SOON, || {
+                let verdict = hosts[0].weft(&["policy", "test", "app.later", &address, "22"])?;
+                Ok(verdict.stdout.contains("denied by cluster:fence"))
+            })?;
+            wait(&later, address.parse()?, false)?;
+        }
+        let drops = hosts[0].expect(&["policy", "drops"])?;
+        ensure!(drops.contains("cluster:fence"), "{drops}");
+
+        let exported = hosts[1].expect(&["policy", "export"])?;
+        ensure!(apply(fabric, &hosts[0], &exported)?.contains("2 policies unchanged"));
+        hosts[0].expect(&["policy", "remove", "cluster:fence", "nas"])?;
+        wait(&later, nas.address(), true)?;
+        wait(&later, hosts[1].address(), true)
     })
 }

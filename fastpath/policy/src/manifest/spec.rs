@@ -35,7 +35,7 @@ pub(super) fn read(spec: &Field<'_>) -> Result<Value, Invalid> {
 
 /// Resolves `null` as Kubernetes does: a field is absent, and an element of a list or of
 /// `matchLabels` is empty. `within` is the name of the field that holds `value`.
-fn without_nulls(within: &str, value: &Value) -> Value {
+pub(super) fn without_nulls(within: &str, value: &Value) -> Value {
     match value {
         Value::Null if matches!(within, "values" | "matchLabels") => Value::from(""),
         Value::Null => Value::Object(Map::new()),
@@ -68,7 +68,7 @@ pub(super) fn check_labels<'a>(labels: &Field<'a>) -> Result<Vec<&'a str>, Inval
 }
 
 /// Checks a label selector, and returns the keys that it tests.
-fn check_selector<'a>(selector: &Field<'a>) -> Result<Vec<&'a str>, Invalid> {
+pub(super) fn check_selector<'a>(selector: &Field<'a>) -> Result<Vec<&'a str>, Invalid> {
     selector.has_only(&["matchLabels", "matchExpressions"])?;
     let mut keys = check_labels(&selector.get("matchLabels"))?;
     for expression in selector.get("matchExpressions").items()? {
@@ -111,9 +111,13 @@ fn check_peer(peer: &Field<'_>) -> Result<(), Invalid> {
         "needs a podSelector, a namespaceSelector or an ipBlock; an empty selector is written {}",
     )?;
     check_selector(&pods)?;
-    // Kubernetes accepts any key here. But outside Kubernetes a namespace has only its name label,
-    // so the selector would match none of them, or all.
-    let keys = check_selector(&namespaces)?;
+    check_namespaces(&namespaces)
+}
+
+/// Checks a selector of namespaces. Kubernetes accepts any key there. But outside Kubernetes a
+/// namespace has only its name label, so the selector would match none of them, or all.
+pub(super) fn check_namespaces(namespaces: &Field<'_>) -> Result<(), Invalid> {
+    let keys = check_selector(namespaces)?;
     match keys.into_iter().find(|key| *key != NAMESPACE_LABEL) {
         Some(key) => Err(namespaces.invalid(format!(
             "a namespace cannot have the label {key}; select namespaces by name instead, with the \
@@ -123,13 +127,22 @@ fn check_peer(peer: &Field<'_>) -> Result<(), Invalid> {
     }
 }
 
+pub(super) fn network(field: &Field<'_>) -> Result<IpNet, Invalid> {
+    let parsed = field.text()?.parse();
+    parsed
+        .map_err(|_| field.invalid("must be a network with a prefix length, such as 192.0.2.0/24"))
+}
+
+/// Reads a port number that is at least `least`.
+pub(super) fn number(field: &Field<'_>, least: u64) -> Result<u64, Invalid> {
+    let number = field
+        .value
+        .as_u64()
+        .filter(|number| (least..=u16::MAX.into()).contains(number));
+    number.ok_or_else(|| field.invalid(format!("must be a number from {least} to {}", u16::MAX)))
+}
+
 fn check_block(block: &Field<'_>) -> Result<(), Invalid> {
-    let network = |field: &Field<'_>| {
-        let parsed = field.text()?.parse::<IpNet>();
-        parsed.map_err(|_| {
-            field.invalid("must be a network with a prefix length, such as 192.0.2.0/24")
-        })
-    };
     block.has_only(&["cidr", "except"])?;
     let cidr = network(&block.get("cidr"))?;
     for field in block.get("except").items()? {
@@ -161,14 +174,6 @@ fn check_port(entry: &Field<'_>) -> Result<(), Invalid> {
     if !port.is_set() || port.value.is_string() {
         return end.ensure(!end.is_set(), "needs a numeric port beside it");
     }
-    let number = |field: &Field<'_>, least: u64| {
-        let number = field
-            .value
-            .as_u64()
-            .filter(|number| (least..=u16::MAX.into()).contains(number));
-        number
-            .ok_or_else(|| field.invalid(format!("must be a number from {least} to {}", u16::MAX)))
-    };
     let first = number(&port, 1)?;
     if end.is_set() {
         number(&end, first)?;

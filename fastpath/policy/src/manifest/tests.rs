@@ -247,3 +247,87 @@ fn exported_policies_are_read_back_unchanged() {
     let exported = Manifest::export(&manifest.policies);
     assert_eq!(manifest_of(&[exported], None), Ok(manifest));
 }
+
+fn cluster_policy(spec: &Value) -> Value {
+    json!({
+        "apiVersion": cluster::API_VERSIONS[1],
+        "kind": CLUSTER_KIND,
+        "metadata": {"name": "a"},
+        "spec": spec,
+    })
+}
+
+fn fence() -> Value {
+    json!({
+        "tier": "Baseline",
+        "priority": 10,
+        "subject": {"pods": {"podSelector": {"matchExpressions": [
+            {"key": "exempt", "operator": "DoesNotExist"},
+        ]}}},
+        "egress": [{
+            "action": "Deny",
+            "to": [{"nodes": {}}, {"networks": ["192.168.1.0/24"]}],
+            "protocols": [{"tcp": {"destinationPort": {"range": {"start": 1, "end": 99}}}}],
+        }],
+    })
+}
+
+#[test]
+fn a_cluster_policy_has_no_namespace_and_is_exported_as_it_was_read() {
+    let documents = [
+        cluster_policy(&fence()),
+        policy(&json!({"name": "a"}), &json!({})),
+    ];
+    assert_eq!(names(&documents, Some("shop")), ["a", "shop/a"]);
+    let policies = manifest_of(&documents, None).unwrap().policies;
+    let again = manifest_of(&[Manifest::export(&policies)], None).unwrap();
+    assert_eq!(again.policies, policies);
+}
+
+#[test]
+fn each_mistake_in_a_cluster_policy_is_named_with_its_field() {
+    let range = "/spec/egress/0/protocols/0/tcp/destinationPort/range/end";
+    let peer = "/spec/egress/0/to/0";
+    for (pointer, value, expected) in [
+        ("/apiVersion", json!(API_VERSION), "change 'networking"),
+        ("/kind", json!("ClusterPolicy"), "to ClusterNetworkPolicy"),
+        ("/metadata", json!({"namespace": "b"}), "has none"),
+        ("/spec/tier", json!("admin"), "spec.tier: must be"),
+        ("/spec/priority", json!(1001), "spec.priority: must be"),
+        ("/spec/subject", json!({"namespaces": null}), "exactly one"),
+        ("/spec/subject", json!({"nodes": {}}), "unknown field"),
+        ("/spec/subject/pods", json!({}), "podSelector: is required"),
+        ("/spec/egress/0/action", json!("Allow"), "Accept, Deny or"),
+        ("/spec/egress/0/to", json!([]), "at least one"),
+        (peer, json!({"networks": ["10.0.0.1"]}), "prefix length"),
+        (peer, json!({"domainNames": ["a.b"]}), "not enforced"),
+        (peer, json!({"nodes": {"matchLabels": {"a": "b"}}}), "only"),
+        (range, json!(0), "range.end: must be"),
+    ] {
+        let mut document = cluster_policy(&fence());
+        *document.pointer_mut(pointer).unwrap() = value;
+        let error = error(&[document]);
+        assert!(error.contains(expected), "{pointer}: {error}");
+    }
+}
+
+#[test]
+fn the_labels_of_an_image_lead_no_container_out_of_a_cluster_policy() {
+    use crate::{Connection, Objects, Pod, Protocol, mark_image_labels};
+
+    let policies = manifest_of(&[cluster_policy(&fence())], None).unwrap();
+    let labels = [("exempt".to_owned(), "yes".to_owned())].into();
+    let client = [10, 32, 0, 1].into();
+    for is_of_image in [false, true] {
+        let of_image = is_of_image.then(|| "exempt".to_owned());
+        let labels = mark_image_labels(&labels, &of_image.into_iter().collect());
+        let pod = Pod::container("c".into(), Some("shop"), [], &labels, [client].into());
+        let resolved = Objects::of_containers(vec![pod], policies.policies.clone()).resolve();
+        let connection = Connection {
+            client,
+            server: [192, 168, 1, 50].into(),
+            port: Some((Protocol::Tcp, 22)),
+        };
+        assert_eq!(connection.evaluate(&resolved).is_err(), is_of_image);
+    }
+}

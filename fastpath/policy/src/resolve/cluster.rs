@@ -6,6 +6,9 @@
 //!
 //! A pod that the API server does not list, such as one of another cluster, has no labels. A `Deny`
 //! rule matches it if its selectors require none. No other rule does.
+//!
+//! The labels of an image grant nothing (`image.rs`). So a container that a selector matches only
+//! with them, or only without them, counts for the `Deny` rules and for no others.
 
 use std::collections::BTreeMap;
 
@@ -125,7 +128,7 @@ pub(super) fn read_all(
         }
         // Each policy gets a list of its own, because the reader limits the list's length.
         let mut found = Vec::new();
-        policies.push(read(&mut Reader {
+        policies.extend(read(&mut Reader {
             object,
             groups,
             problems: &mut found,
@@ -136,8 +139,9 @@ pub(super) fn read_all(
     policies.into_iter().map(|(_, policy)| policy).collect()
 }
 
-/// Parses one `ClusterNetworkPolicy`, and returns its priority and the resolved policy.
-fn read(reader: &mut Reader<'_, '_>) -> (u32, Policy) {
+/// Parses one `ClusterNetworkPolicy`, and returns its priority with the resolved policy. A second
+/// one has its `Deny` rules, if image labels decide whether it selects a container.
+fn read(reader: &mut Reader<'_, '_>) -> Vec<(u32, Policy)> {
     let spec: ClusterPolicy = reader.part("spec", &reader.object.spec).unwrap_or_default();
     for field in spec.unknown.keys() {
         reader.problem(format!("spec: unknown field `{field}`"));
@@ -156,8 +160,10 @@ fn read(reader: &mut Reader<'_, '_>) -> (u32, Policy) {
     // A missing priority is `Some(None)`: it also counts as 0, but is not invalid.
     let priority = reader.part::<Option<u32>>("priority", &spec.priority);
     let mut subject = None;
+    let mut doubtful = None;
     if let Some(peer) = reader.part::<ClusterPeer>("subject", &spec.subject) {
         subject = selected_pods(reader, &peer);
+        doubtful = doubtful_pods(reader, &peer);
         if subject.is_none() {
             reader.problem("subject: use `namespaces` or `pods`".to_owned());
         }
@@ -174,7 +180,21 @@ fn read(reader: &mut Reader<'_, '_>) -> (u32, Policy) {
         ingress: cluster_rules(reader, Direction::Ingress, &spec.ingress, understood),
         egress: cluster_rules(reader, Direction::Egress, &spec.egress, understood),
     };
-    (priority.flatten().unwrap_or_default(), policy)
+    let denying = doubtful.map(|selects| Policy {
+        name: policy.name.clone(),
+        tier,
+        selects,
+        ingress: deny_rules(policy.rules(Direction::Ingress)),
+        egress: deny_rules(policy.rules(Direction::Egress)),
+    });
+    let priority = priority.flatten().unwrap_or_default();
+    let both = [policy].into_iter().chain(denying);
+    both.map(|policy| (priority, policy)).collect()
+}
+
+fn deny_rules(rules: Option<&[Rule]>) -> Option<Vec<Rule>> {
+    let denying = rules?.iter().filter(|rule| rule.action == Action::Deny);
+    Some(Vec::from_iter(denying.cloned())).filter(|rules| !rules.is_empty())
 }
 
 /// Parses the rules of one direction; `None` if there are none. Unless the rest of the policy was
@@ -224,6 +244,15 @@ fn selected_pods(reader: &mut Reader<'_, '_>, peer: &ClusterPeer) -> Option<usiz
         }
     };
     Some(reader.groups.pods(&Within::Selected(namespaces), pods))
+}
+
+/// Returns the group of the containers whose image labels decide whether `peer` selects them.
+fn doubtful_pods(reader: &mut Reader<'_, '_>, peer: &ClusterPeer) -> Option<usize> {
+    let ClusterPeer::Pods(pods) = peer else {
+        return None;
+    };
+    let groups = &mut reader.groups;
+    groups.doubtful_in(&pods.namespace_selector, &pods.pod_selector)
 }
 
 /// Parses the rule with the number `at`, which counts from 1; `None` if it is invalid.
@@ -278,7 +307,11 @@ fn cluster_peers(reader: &mut Reader<'_, '_>, list: &[ClusterPeer], action: Acti
         match peer {
             ClusterPeer::Namespaces(_) | ClusterPeer::Pods(_) => {
                 peers.groups.extend(selected_pods(reader, peer));
-                if action == Action::Deny && peer.selects_unlabelled_pods() {
+                if action != Action::Deny {
+                    continue;
+                }
+                peers.groups.extend(doubtful_pods(reader, peer));
+                if reader.groups.is_kubernetes() && peer.selects_unlabelled_pods() {
                     peers.groups.insert(reader.groups.unknown_pods());
                 }
             }
