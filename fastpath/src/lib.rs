@@ -129,7 +129,7 @@ pub use subnets::io::RouteKeeper;
 pub use subnets::routing::{HostRouting, Reach};
 pub use subnets::{NextHop, OwnSubnet, SubnetRoutes};
 pub use uplink::{Underlay, UplinkPort};
-pub use vip::io::{Listener, VipKeeper, VipSockets};
+pub use vip::io::{Listener, VipKeeper, VipSockets, bound_ports};
 pub use vxlan::io::probe::{ProbeDatapath, ProbeEvent, Prober};
 pub use vxlan::{PROBE_ADDRESS, Vxlan};
 pub use weft_mac::MacAddr;

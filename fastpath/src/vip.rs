@@ -8,16 +8,21 @@
 //! A VIP is a LAN address that one host at a time, its *owner*, has on its NIC. The routers elect
 //! the owner with the ARP and NDP frames of `vip/frames.rs`. Every candidate host always has the
 //! same rules, so a failover changes only the address and a route.
+//!
+//! A host can also use its own addresses in place of a VIP. It is then the fixed owner, and the
+//! unspecified address of each IP version stands for them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use ipnet::IpNet;
 use weft_nftables::Flow;
+use weft_policy::DNS_ADDRESS;
 
 use crate::MacAddr;
 use crate::nat::Protocol;
 
+mod dispatch;
 pub(crate) mod egress;
 pub mod frames;
 pub(crate) mod ingress;
@@ -36,20 +41,43 @@ pub struct DesiredVips {
     /// The ports of Kubernetes services, which stay open on `closed` VIPs so that kube-proxy
     /// receives their traffic.
     pub open: BTreeSet<(SocketAddr, Protocol)>,
-    /// The backends of each published port of a VIP.
-    pub ingress: BTreeMap<(SocketAddr, Protocol), Vec<Backend>>,
+    /// The backends of each frontend. No two frontends overlap.
+    pub ingress: BTreeMap<Frontend, Vec<Backend>>,
+    /// The ports of this host that are about to be published, by the number of their inquiry. The
+    /// router needs to know whether a socket has one of them.
+    pub probes: BTreeMap<u64, Frontend>,
     /// This host's *SNAT addresses* on the bridge, at most one for each IP version. They are the
     /// source of the clients that it forwards to other hosts, and of nothing else.
     pub snat_addresses: BTreeSet<IpAddr>,
     /// The published ports that this host does not translate, so that its new connections go to the
     /// VIP's owner.
-    pub via_owner: BTreeSet<(SocketAddr, Protocol)>,
+    pub via_owner: BTreeSet<Frontend>,
     /// The egress configuration of each VIP.
     pub egress: BTreeMap<IpAddr, Egress>,
     /// The bridges of other programs on which our containers have ports.
     pub other_bridges: BTreeSet<String>,
     /// The interfaces that must forward IPv6.
     pub forwarding6: BTreeSet<String>,
+}
+
+/// A published port, or a range of them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Frontend {
+    /// The VIP, or the unspecified address for this host's own addresses of that IP version.
+    pub address: IpAddr,
+    /// The transport protocol.
+    pub protocol: Protocol,
+    /// The first port.
+    pub first: u16,
+    /// The last port.
+    pub last: u16,
+}
+
+impl Frontend {
+    /// Whether it has this port.
+    pub fn has_port(&self, port: u16) -> bool {
+        (self.first..=self.last).contains(&port)
+    }
 }
 
 /// A VIP that this host owns.
@@ -65,7 +93,7 @@ pub struct OwnedVip {
 /// A container that receives some of the connections to a published port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Backend {
-    /// The container's address and port.
+    /// The container's address, and its port for the first of the frontend.
     pub address: SocketAddr,
     /// Whether the container runs on this host.
     pub is_local: bool,
@@ -155,6 +183,18 @@ impl DesiredVips {
         !self.ingress.is_empty() || !self.egress.is_empty()
     }
 
+    /// Returns the addresses for which this host has ingress rules, or would have them.
+    pub fn translated(&self) -> BTreeSet<IpAddr> {
+        let frontends = self.ingress.keys().map(|frontend| frontend.address);
+        self.closed.iter().copied().chain(frontends).collect()
+    }
+
+    /// Whether a port is published on the host's own addresses.
+    pub(crate) fn has_host_ports(&self) -> bool {
+        let mut frontends = self.ingress.keys();
+        frontends.any(|frontend| frontend.address.is_unspecified())
+    }
+
     /// Whether `other` differs at most in its backends and egress clients. Only the VIP tables
     /// depend on those.
     pub fn has_same_vips(&self, other: &Self) -> bool {
@@ -177,15 +217,15 @@ impl DesiredVips {
         let mut not_tcp = self
             .ingress
             .iter()
-            .filter(|((_, protocol), _)| *protocol != Protocol::Tcp);
+            .filter(|(frontend, _)| frontend.protocol != Protocol::Tcp);
         self.egress != before.egress
             || self.ingress.keys().ne(before.ingress.keys())
             || not_tcp.any(|(port, backends)| before.ingress.get(port) != Some(backends))
     }
 
     /// Whether the conntrack entry `flow` must be deleted because the desired state changed from
-    /// `before` to `self`.
-    pub(crate) fn invalidates(&self, before: &Self, flow: &Flow) -> bool {
+    /// `before` to `self`. `host` has this host's addresses, if either has ports on them.
+    pub(crate) fn invalidates(&self, before: &Self, flow: &Flow, host: &BTreeSet<IpAddr>) -> bool {
         // `destination` is the address that the client asked for, and `server` is that after DNAT.
         // Egress applies only to connections without DNAT.
         let client = flow.client.ip();
@@ -194,23 +234,47 @@ impl DesiredVips {
         {
             return true;
         }
-        let Some(protocol) = Protocol::ALL
-            .into_iter()
-            .find(|known| *known as u8 == flow.protocol)
-        else {
-            return false;
-        };
-        let port = (flow.destination, protocol);
-        match self.ingress.get(&port) {
+        let is_tcp = flow.protocol == Protocol::Tcp as u8;
+        if let Some((frontend, backends)) = self.ingress_of(flow, host) {
             // An established TCP connection may continue to a backend that is temporarily out of
             // rotation.
-            Some(backends) => {
-                protocol != Protocol::Tcp && backends.iter().all(|one| one.address != flow.server)
-            }
-            // The port is still published. Only its new connections go to the owner.
-            None if protocol == Protocol::Tcp && self.via_owner.contains(&port) => false,
-            None => before.ingress.contains_key(&port),
+            let offset = flow.destination.port() - frontend.first;
+            let is_server = |backend: &Backend| {
+                backend.address.ip() == flow.server.ip()
+                    && backend.address.port().checked_add(offset) == Some(flow.server.port())
+            };
+            return !is_tcp && !backends.iter().any(is_server);
         }
+        // A port that is still published sends only its new connections to the owner.
+        before
+            .ingress_of(flow, host)
+            .is_some_and(|(frontend, _)| !(is_tcp && self.via_owner.contains(frontend)))
+    }
+
+    /// Returns the frontend that a connection was made to, with its backends.
+    fn ingress_of(
+        &self,
+        flow: &Flow,
+        host: &BTreeSet<IpAddr>,
+    ) -> Option<(&Frontend, &Vec<Backend>)> {
+        let mut protocols = Protocol::ALL.into_iter();
+        let protocol = protocols.find(|known| *known as u8 == flow.protocol)?;
+        let port = flow.destination.port();
+        let mut address = flow.destination.ip();
+        let is_private_to_host = address.is_loopback() || address == DNS_ADDRESS;
+        if host.contains(&address) && !self.closed.contains(&address) && !is_private_to_host {
+            address = unspecified(address);
+        }
+        let limit = Frontend {
+            address,
+            protocol,
+            first: port,
+            last: u16::MAX,
+        };
+        let nearest = self.ingress.range(..=limit).next_back();
+        nearest.filter(|(frontend, _)| {
+            (frontend.address, frontend.protocol) == (address, protocol) && frontend.has_port(port)
+        })
     }
 
     /// Returns the egress VIP of a connection, and whether this host owns it.
@@ -221,5 +285,13 @@ impl DesiredVips {
             .find(|(_, egress)| egress.clients.contains_key(&client))?;
         let is_external = !egress.range.contains(&flow.destination.ip());
         is_external.then_some((*address, egress.owner == VipOwner::Here))
+    }
+}
+
+/// Returns the unspecified address of the IP version of `like`.
+pub fn unspecified(like: IpAddr) -> IpAddr {
+    match like {
+        IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     }
 }

@@ -15,7 +15,8 @@ use crate::containers::entries::Reservation;
 use crate::peers::network::Network;
 use crate::policy::entries::AppliedPolicy;
 use crate::routes::entries::{RouteApproval, RouteWithdrawal};
-use crate::vip::entries::{Egress, Published};
+use crate::vip::entries::Egress;
+use crate::vip::ports::Ports;
 pub(crate) use kinds::unreadable_cluster_entries;
 
 /// The most conflicts that `weft status` describes. The log has all.
@@ -30,8 +31,9 @@ const RENEW: &str = "`weft entries renew` on an admin";
 pub fn name(entry: &ClusterEntry) -> String {
     if let Some(id) = entry.id::<AppliedPolicy>() {
         format!("policy/{}", id.escape_debug())
-    } else if let Some((at, protocol)) = entry.id::<Published>() {
-        format!("publish/{at}/{}", protocol.name().to_lowercase())
+    } else if let Some((ports, _)) = Ports::read(entry) {
+        let protocol = ports.protocol.name().to_lowercase();
+        format!("publish/{}/{protocol}", ports.socket().escape_debug())
     } else if let Some((name, is_ipv6)) = entry.id::<Egress>() {
         format!(
             "egress/{}/{}",

@@ -593,6 +593,7 @@ impl Node {
         routes.set_on_link(&status.on_link);
         vips.set_nics(status.nics.clone(), status.check(Component::VipRules).err());
         vips.set_written(&status.vips);
+        vips.set_bound_ports(&status.bound_ports);
 
         let links = status.links.take();
         let caveats = || self.local.policies.resolved().caveats();

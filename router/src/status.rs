@@ -74,6 +74,7 @@ impl Overview<'_> {
                 site: self.settings.site.clone(),
                 gateway: self.settings.gateway,
                 bridge_addresses: bridge_addresses.iter().map(ipnet::IpNet::addr).collect(),
+                underlay_addresses: status::underlay_addresses(mesh.own_record()),
                 snat_addresses: self.vips.snat_addresses(self.containers).collect(),
             },
             encryption: !mesh.psk().is_open(),

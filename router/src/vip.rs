@@ -12,15 +12,18 @@
 //!
 //! A *candidate* is a host in a VIP's subnet, and its *vote* is the `Candidate` entry in its record
 //! (`vip/election.rs`). A *backend* is a container that gets a VIP's clients, and a *user* is one
-//! whose external traffic has the VIP as its source.
+//! whose external traffic has the VIP as its source. A host can stand in for a VIP with its own
+//! addresses (`vip/fixed.rs`).
 
 mod advertisements;
 mod config;
 mod desired;
 pub mod election;
 pub mod entries;
+mod fixed;
 mod hosts;
 mod lookup;
+pub mod ports;
 mod view;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -44,6 +47,7 @@ use config::VipConfig;
 pub(crate) use desired::{Plan, PlanContext};
 use election::{Action, Candidate, CandidateState, Elector, Quorum};
 use entries::{EgressUsers, Inquiry, Published};
+use fixed::{FixedOwners, PortInquiries};
 use hosts::RemoteHosts;
 
 /// How long an inquiry stays in our record after the last retry of its API call. An inquiry asks
@@ -114,7 +118,11 @@ pub(crate) struct VipController {
     /// The addresses that local API calls are probing for conflicts, each with the time at which
     /// its inquiry expires.
     inquiries: BTreeMap<IpAddr, Instant>,
+    port_inquiries: PortInquiries,
+    /// The first port that a socket has, for each inquiry about this host's ports.
+    bound_ports: BTreeMap<u64, Option<u16>>,
     advertisements: Advertisements,
+    fixed: FixedOwners,
     hosts: RemoteHosts,
     /// The host's NICs, as reported by the reconciler; `None` if no VIP needs them.
     nics: Option<Nics>,
@@ -146,9 +154,12 @@ pub(crate) struct VipController {
 impl VipController {
     pub(crate) fn new(settings: Arc<Settings>, kubernetes: Vips, mesh: &Mesh) -> Self {
         let mut controller = Self {
+            config: VipConfig::new(mesh.cluster_entries(), kubernetes, &settings),
             settings,
-            config: VipConfig::new(mesh.cluster_entries(), kubernetes),
             inquiries: BTreeMap::new(),
+            port_inquiries: PortInquiries::default(),
+            bound_ports: BTreeMap::new(),
+            fixed: FixedOwners::default(),
             advertisements: Advertisements::default(),
             hosts: RemoteHosts::default(),
             nics: None,
@@ -183,7 +194,7 @@ impl VipController {
 
     /// Reloads the VIPs from the cluster entries, and sets those that Kubernetes requests.
     pub(crate) fn set_config(&mut self, kubernetes: Vips, mesh: &Mesh) {
-        let config = VipConfig::new(mesh.cluster_entries(), kubernetes);
+        let config = VipConfig::new(mesh.cluster_entries(), kubernetes, &self.settings);
         self.outdated.everything |= config != self.config;
         self.config = config;
     }
@@ -192,6 +203,7 @@ impl VipController {
     pub(crate) fn peers_changed(&mut self, peers: impl Iterator<Item = PeerName>, mesh: &Mesh) {
         for peer in peers {
             self.advertisements.read(peer, mesh, &mut self.outdated);
+            self.fixed.read(peer, mesh, &mut self.outdated);
             self.hosts.peer_changed(peer);
         }
     }
@@ -228,9 +240,13 @@ impl VipController {
 
     /// Stores for which VIPs the reconciler has written the rules.
     pub(crate) fn set_written(&mut self, written: &BTreeSet<IpAddr>) {
-        self.outdated
-            .elections
-            .extend(written.symmetric_difference(&self.written));
+        for &address in written.symmetric_difference(&self.written) {
+            if address.is_unspecified() {
+                self.outdated.everything = true;
+            } else {
+                self.outdated.elections.insert(address);
+            }
+        }
         self.written.clone_from(written);
     }
 
@@ -246,17 +262,27 @@ impl VipController {
         self.outdated.everything |= previous.is_none();
     }
 
-    /// Whether this host must act as the containers' gateway, because it is a candidate to own a
-    /// VIP or has containers that use an egress VIP.
+    /// Whether this host has the ingress rules for an address: as a candidate for that VIP, or as
+    /// the fixed owner of its own addresses.
+    fn forwards(&self, address: IpAddr) -> bool {
+        if address.is_unspecified() {
+            self.obstacle().is_none()
+        } else {
+            self.electors.contains_key(&address)
+        }
+    }
+
+    /// Whether this host must act as the containers' gateway, because it may own a VIP, stands in
+    /// for one, or has containers that use an egress VIP.
     pub(crate) fn needs_gateway(&self, containers: &Containers) -> bool {
         let is_candidate = self
             .electors
             .keys()
             .any(|address| self.config.has(*address));
-        is_candidate || !self.config.egress_users(containers).is_empty()
+        is_candidate || self.is_fixed_owner() || !self.config.egress_users(containers).is_empty()
     }
 
-    /// Returns the published ports of the VIPs on this host's LANs.
+    /// Returns the published ports of this host, and of the VIPs on its LANs.
     pub(crate) fn ports_on_lans(&self) -> impl Iterator<Item = &Published> {
         let is_on_lan = |vip| {
             self.advertisements
@@ -264,7 +290,9 @@ impl VipController {
                 .is_some()
         };
         let ports = self.config.ingress.iter();
-        ports.filter_map(move |((port, _), to)| is_on_lan(port.ip()).then_some(to))
+        ports.filter_map(move |(port, to)| {
+            (port.address.is_unspecified() || is_on_lan(port.address)).then_some(to)
+        })
     }
 
     /// Returns this host's SNAT address in each IP version.
@@ -321,6 +349,7 @@ impl VipController {
 
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
         let expiries = self.inquiries.values().copied();
+        let expiries = expiries.chain(self.port_inquiries.expiries());
         expiries.chain(self.timers.next()).min()
     }
 
@@ -339,6 +368,7 @@ impl VipController {
         let inquiry_count = self.inquiries.len();
         self.inquiries.retain(|_, expiry| now < *expiry);
         self.outdated.everything |= self.inquiries.len() != inquiry_count;
+        self.outdated.everything |= self.port_inquiries.expire(now);
         self.outdated.everything |= self.is_locked_out != mesh.is_locked_out();
         self.is_locked_out = mesh.is_locked_out();
 
@@ -346,6 +376,8 @@ impl VipController {
         let mut elections = std::mem::take(&mut self.outdated.elections);
         if is_everything {
             self.publish_requests(containers, mesh, now);
+            self.publish_fixed(containers, mesh, now);
+            self.fixed.read(self.settings.me, mesh, &mut self.outdated);
             elections.extend(self.config.addresses().chain(self.inquired()));
             // Our record may still advertise former VIPs, which must be withdrawn.
             let advertised = mesh.own_record().entries.readable::<Candidate>();
@@ -521,11 +553,8 @@ impl VipController {
 
     /// Whether any VIP or inquiry exists, in which case the reconciler must read the host's NICs.
     fn is_watched(&self) -> bool {
-        self.config
-            .addresses()
-            .chain(self.inquired())
-            .next()
-            .is_some()
+        let mut addresses = self.config.addresses().chain(self.inquired());
+        addresses.next().is_some() || self.is_fixed_owner() || !self.fixed.probes().is_empty()
     }
 
     /// The addresses that any router wants probed for conflicts.
@@ -555,6 +584,7 @@ impl VipController {
     /// Makes the next reconcile pass compute everything from the records.
     pub(crate) fn forget_derived_state(&mut self, mesh: &Mesh) {
         self.advertisements = Advertisements::default();
+        self.fixed = FixedOwners::default();
         self.hosts = RemoteHosts::default();
         self.read_everything(mesh);
     }

@@ -6,13 +6,15 @@
 //!
 //! ```text
 //! table inet weftpublished-<bridge> {
-//!   chain prerouting {
-//!     ip daddr 192.0.2.50 tcp dport 443 iifgroup <ours> ct label set 126
-//!     ip daddr 192.0.2.50 tcp dport 443 goto tcp-192.0.2.50-443
+//!   chain prerouting {                                                and the same in `output`
+//!     ip daddr 192.0.2.50 jump at-192.0.2.50
+//!     fib daddr type local jump at-0.0.0.0                            the host's own addresses
 //!     ip daddr @closed4 meta l4proto != icmp fib daddr type local goto closed
 //!   }
-//!   chain output { ip daddr 192.0.2.50 tcp dport 443 ct label set 126 goto tcp-192.0.2.50-443 }
+//!   chain at-192.0.2.50 { tcp dport 443 goto tcp-192.0.2.50-443 }     see `dispatch`
 //!   chain tcp-192.0.2.50-443 {
+//!     iifgroup <ours> ct label set 126
+//!     fib saddr type local ct label set 126
 //!     numgen inc mod 2 0 dnat to 10.32.0.5:8443                       on this host
 //!     ct label set 121 dnat to 10.40.0.7:8443                         on another host
 //!   }
@@ -40,19 +42,21 @@
 //! takes precedence. The kernel deletes the second table when the router exits, because sleeve
 //! backends are then unreachable.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use weft_nftables::field::ETHER_SADDR;
 use weft_nftables::protocol::{ICMP, ICMPV6};
 use weft_nftables::{
-    Chain, Family, IpVersion, Rule, RuleBuilder, Set, Table, TableChange, TableId,
+    Chain, Family, IpVersion, NatMap, Rule, RuleBuilder, Set, Table, TableChange, TableId,
+    Translation,
 };
+use weft_policy::DNS_ADDRESS;
 use weft_problem::DropReason;
 
-use super::{Backend, DesiredVips};
+use super::{Backend, DesiredVips, Frontend, dispatch};
 use crate::MacAddr;
 use crate::names::{BridgeName, GROUP, table_name};
-use crate::nat::Protocol;
+use crate::nat::{LOOPBACK, Protocol};
 use crate::pipeline::{self, BaseChain, FORWARDED, HAIRPIN};
 
 const WHAT: &str = "VIP ingress";
@@ -90,7 +94,7 @@ impl IngressTable {
         found: Option<&Table>,
     ) -> Vec<TableChange> {
         let wanted = match self {
-            Self::Persistent => (!vips.closed.is_empty()).then(|| persistent(vips, bridge)),
+            Self::Persistent => (!vips.translated().is_empty()).then(|| persistent(vips, bridge)),
             Self::WithRouter => {
                 let mut backends = vips.ingress.values().flatten();
                 let needs_router = backends.any(|backend| backend.needs_router);
@@ -161,64 +165,88 @@ fn translations(
     chosen: fn(&Backend) -> bool,
 ) -> Table {
     let mut table = Table::default();
-    let mut prerouting = Vec::new();
-    let mut output = Vec::new();
-    for (&(address, protocol), backends) in &vips.ingress {
-        let chain = chain_name(address, protocol);
-        let routed = format!("{chain}-routed");
-        let to_port = |why| Rule::new(why).with(is_for(address, protocol));
-        prerouting.extend([
-            to_port("from another host")
-                .with(is_routed_here)
-                .goto(&routed),
-            to_port("from a container")
-                .iifgroup(GROUP)
-                .ct_label_set(HAIRPIN)
-                .build(),
-            to_port("from anywhere").goto(&chain),
-        ]);
-        output.push(to_port("from this host").ct_label_set(HAIRPIN).goto(&chain));
-
-        table.add_chain(routed, routed_chain(&chain, protocol, backends));
-        let backends: Vec<Backend> = backends.iter().copied().filter(chosen).collect();
-        table.add_chain(chain, Chain::regular(round_robin(protocol, &backends)));
+    let mut entry = Vec::new();
+    let frontends = Vec::from_iter(vips.ingress.keys().copied());
+    for same_address in frontends.chunk_by(|one, next| one.address == next.address) {
+        let address = same_address[0].address;
+        let chain = name_for("at", address);
+        let mut rules = Vec::new();
+        let start = if address.is_unspecified() {
+            rules = not_the_hosts_own(&mut table, vips, IpVersion::of(address));
+            Rule::new("to this host")
+                .nfproto(IpVersion::of(address))
+                .fib_daddr_local()
+        } else {
+            Rule::new("to a VIP").inet_daddr(address)
+        };
+        entry.push(start.jump(&chain));
+        rules.extend(dispatch::rules(&mut table, same_address));
+        table.add_chain(chain, Chain::regular(rules));
     }
-    table.add_chain("prerouting", inward.with(prerouting));
-    table.add_chain("output", outward.with(output));
+    for (frontend, backends) in &vips.ingress {
+        let backends = Vec::from_iter(backends.iter().copied().filter(chosen));
+        add_frontend(&mut table, *frontend, &backends);
+    }
+    table.add_chain("prerouting", inward.with(entry.clone()));
+    table.add_chain("output", outward.with(entry));
     table
 }
 
-/// Builds the chain for the connections that another host has routed here. The chain `all` has
-/// every backend.
-fn routed_chain(all: &str, protocol: Protocol, backends: &[Backend]) -> Chain {
-    let mut rules = vec![
-        Rule::new("to the owner").fib_daddr_not_local().accept(),
-        Rule::new("masquerade").ct_label_set(HAIRPIN).build(),
-    ];
-    let local: Vec<Backend> = backends
-        .iter()
-        .copied()
-        .filter(|backend| backend.is_local)
-        .collect();
-    if local.is_empty() {
-        rules.push(Rule::new("to another host").goto(all));
-    } else {
-        rules.extend(round_robin(protocol, &local));
+/// Returns the rules that skip the local addresses at which no port of the host is published.
+fn not_the_hosts_own(table: &mut Table, vips: &DesiredVips, ip: IpVersion) -> Vec<Rule> {
+    let set = ip.name("vips");
+    table.add_set(&set, Set::addresses(ip, &vips.closed));
+    let vip = Rule::new("a VIP").nfproto(ip).ip_daddr_in(ip, &set);
+    let mut skipped = vec![vip];
+    match ip {
+        IpVersion::V4 => skipped.extend([
+            Rule::new("loopback").inet_daddr(LOOPBACK),
+            Rule::new("the DNS server").inet_daddr(DNS_ADDRESS),
+        ]),
+        IpVersion::V6 => skipped.push(Rule::new("loopback").inet_daddr(Ipv6Addr::LOCALHOST)),
     }
-    Chain::regular(rules)
+    skipped.into_iter().map(RuleBuilder::return_).collect()
+}
+
+/// Adds the chain of a frontend.
+fn add_frontend(table: &mut Table, frontend: Frontend, backends: &[Backend]) {
+    let chain = dispatch::chain_name(frontend);
+    let from_another_host = |why| Rule::new(why).with(is_routed_here);
+    let mut rules = vec![
+        from_another_host("to the owner")
+            .fib_daddr_not_local()
+            .accept(),
+        Rule::new("from a container")
+            .iifgroup(GROUP)
+            .ct_label_set(HAIRPIN)
+            .build(),
+        Rule::new("from this host")
+            .fib_saddr_local()
+            .ct_label_set(HAIRPIN)
+            .build(),
+    ];
+    let local = Vec::from_iter(backends.iter().copied().filter(|one| one.is_local));
+    if !local.is_empty() && local.len() < backends.len() {
+        let routed = format!("{chain}-routed");
+        rules.push(from_another_host("to a backend on this host").goto(&routed));
+        let to_local = round_robin(table, frontend, &local);
+        table.add_chain(routed, Chain::regular(to_local));
+    }
+    rules.extend(round_robin(table, frontend, backends));
+    table.add_chain(chain, Chain::regular(rules));
 }
 
 /// Returns the round-robin DNAT rules. With three backends, the first gets every third connection,
 /// the second gets half of the rest, and the third gets the remainder. Without backends the packet
 /// is dropped, so the client retries.
-fn round_robin(protocol: Protocol, backends: &[Backend]) -> Vec<Rule> {
+fn round_robin(table: &mut Table, frontend: Frontend, backends: &[Backend]) -> Vec<Rule> {
     let mut rules = Vec::new();
     // The rules are built from last to first. `left` counts this backend and those of later rules.
     for (left, backend) in (1..).zip(backends) {
         // `nft` loads a translation of the port only after a match of the protocol.
         let mut rule = Rule::new("to a container")
             .nfproto(IpVersion::of(backend.address.ip()))
-            .l4proto(protocol as u8);
+            .l4proto(frontend.protocol as u8);
         if left > 1 {
             rule = rule.one_in(left);
         }
@@ -227,11 +255,36 @@ fn round_robin(protocol: Protocol, backends: &[Backend]) -> Vec<Rule> {
         } else if !backend.sees_client {
             rule = rule.ct_label_set(HAIRPIN);
         }
-        rules.push(rule.dnat_to_port(backend.address));
+        rules.push(translate(table, rule, frontend, backend.address));
     }
     rules.reverse();
     rules.push(Rule::new(DropReason::NoBackend).counter().drop());
     rules
+}
+
+/// Ends a rule with the DNAT to a backend. A range that changes its numbers needs a map, because
+/// nftables cannot add.
+fn translate(table: &mut Table, rule: RuleBuilder, frontend: Frontend, to: SocketAddr) -> Rule {
+    if frontend.first == frontend.last {
+        return rule.dnat_to_port(to);
+    }
+    if frontend.first == to.port() {
+        return rule.dnat_to(to.ip());
+    }
+    let kind = NatMap {
+        version: IpVersion::of(to.ip()),
+        by_address: false,
+    };
+    let pairs = (frontend.first..=frontend.last).zip(to.port()..=u16::MAX);
+    let translations = pairs.map(|(port, new)| Translation {
+        protocol: frontend.protocol as u8,
+        port,
+        address: None,
+        to: SocketAddr::new(to.ip(), new),
+    });
+    let map = name_for(&dispatch::chain_name(frontend), to.ip());
+    table.add_set(&map, kind.with(translations));
+    rule.dnat_to_map(kind, &map)
 }
 
 fn is_for(address: SocketAddr, protocol: Protocol) -> impl Fn(RuleBuilder) -> RuleBuilder {
@@ -249,14 +302,6 @@ fn is_routed_here(rule: RuleBuilder) -> RuleBuilder {
     rule.iifgroup(GROUP)
         .iiftype_ether()
         .starts_with(ETHER_SADDR, [first_octet])
-}
-
-fn chain_name(address: SocketAddr, protocol: Protocol) -> String {
-    format!(
-        "{}-{}",
-        name_for(protocol.name(), address.ip()),
-        address.port()
-    )
 }
 
 /// Returns a chain or set name that contains an address, in a form that `nft` can parse.

@@ -1,6 +1,7 @@
 //! Reads the host's NICs, and reconciles the VIP addresses on them and the routes to the VIPs'
 //! owners.
 
+mod bound;
 mod sockets;
 
 use std::collections::BTreeMap;
@@ -28,6 +29,7 @@ use crate::routing::io::RouteSet;
 use crate::routing::{Owner, Target, marked};
 use crate::tracked::{Object, Step, Tracked};
 
+pub use bound::bound_ports;
 pub use sockets::{Listener, VipSockets};
 
 /// The valid lifetime of a VIP address in seconds: short if the VIP depends on the router, and long

@@ -1,17 +1,23 @@
 //! Virtual IPs (VIPs) for published services and egress, subnet routes, and static pod IPs.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
-/// A VIP and port that is forwarded to containers.
+/// A port of a VIP or of a host that is forwarded to containers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Published {
-    /// The VIP.
+    /// The VIP; 0.0.0.0 with `fixed_host`.
     pub address: IpAddr,
-    /// The port.
+    /// The nickname of the host whose own addresses have the port. JSON omits it for a VIP.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fixed_host: Option<String>,
+    /// The port, or the first of a range.
     pub port: u16,
+    /// The last port of a range. JSON omits it for a single port.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_port: Option<u16>,
     /// `tcp`, `udp` or `sctp`.
     pub protocol: String,
     /// The backend: `NAME:PORT` of the containers, or `NAMESPACE/NAME` of a Kubernetes service.
@@ -32,6 +38,19 @@ pub struct Published {
     /// The containers that have the backend's name, but get no new clients.
     #[serde(default)]
     pub out_of_rotation: Vec<IdleBackend>,
+}
+
+impl Published {
+    /// Formats the ports as `weft publish` takes them, such as `vps:27015-27020/udp`.
+    pub fn ports(&self) -> String {
+        let mut text = match &self.fixed_host {
+            Some(host) => format!("{host}:{}", self.port),
+            None => SocketAddr::new(self.address, self.port).to_string(),
+        };
+        text.extend(self.last_port.map(|last| format!("-{last}")));
+        text.extend((self.protocol != "tcp").then(|| format!("/{}", self.protocol)));
+        text
+    }
 }
 
 /// A backend of a VIP that is out of rotation.

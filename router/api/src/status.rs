@@ -143,6 +143,9 @@ pub struct ThisPeer {
     /// It has them only while it may own a VIP. JSON omits `[]`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub snat_addresses: Vec<IpAddr>,
+    /// The addresses at which other hosts may reach the host, also beyond a NAT. JSON omits `[]`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub underlay_addresses: Vec<IpAddr>,
 }
 
 /// A session with a peer, or the attempt to establish one.
@@ -306,6 +309,9 @@ pub struct Peer {
     /// Whether the host accepts new connections at these addresses.
     #[serde(default)]
     pub exposed: bool,
+    /// The addresses at which other hosts may reach the host, also beyond a NAT. JSON omits `[]`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub underlay_addresses: Vec<IpAddr>,
 }
 
 /// A problem of another host. The status of that host has the message and the remedy.

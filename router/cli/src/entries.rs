@@ -14,7 +14,8 @@ use weft_router::containers::entries::Reservation;
 use weft_router::entries::name;
 use weft_router::policy::entries::AppliedPolicy;
 use weft_router::routes::entries::{RouteApproval, RouteWithdrawal};
-use weft_router::vip::entries::{Egress, Published};
+use weft_router::vip::entries::Egress;
+use weft_router::vip::ports::Ports;
 
 use super::args::{EntriesCommand, Renew};
 use super::{Context, error::CliError, table::Table};
@@ -141,9 +142,9 @@ fn summary(entry: &ClusterEntry) -> Option<String> {
     if let Some((_, Read::Present(AppliedPolicy(json)))) = entry.read() {
         let policy: weft_policy::Object = serde_json::from_str(&json).ok()?;
         Some(policy.name)
-    } else if let Some((_, Read::Present(published))) = entry.read::<Published>() {
+    } else if let Some((ports, Ok(Some(published)))) = Ports::read(entry) {
         let mark = crate::vip::local_mark(published.is_local);
-        Some(format!("{}:{}{mark}", published.name, published.port))
+        Some(format!("{}{mark}", ports.target(&published)))
     } else if let Some((_, Read::Present(Egress(address)))) = entry.read() {
         Some(address.to_string())
     } else if let Some((_, Read::Present(Reservation { name, .. }))) = entry.read() {

@@ -264,6 +264,8 @@ fn owners(status: &Status) -> BTreeMap<IpAddr, Owner<'_>> {
         let peer = vip.peer.as_deref();
         owners.insert(vip.address, Owner { nickname, peer });
     }
+    // A host that stands in for a VIP never hands it over.
+    owners.retain(|address, _| !address.is_unspecified());
     owners
 }
 

@@ -1,7 +1,7 @@
-//! `weft publish` and `weft egress`: ingress and egress through virtual IPs (VIPs) in the hosts'
-//! LAN.
+//! `weft publish` and `weft egress`: ingress and egress through a host's own addresses, or through
+//! virtual IPs (VIPs) in the hosts' LAN.
 
-use std::net::SocketAddr;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use weft_api::Status;
@@ -13,42 +13,52 @@ use super::{Context, cluster_entry, error::CliError, status};
 use crate::exit_code::ExitCode;
 use weft_router::io::clock;
 use weft_router::vip::entries;
+use weft_router::vip::ports::{Place, Ports};
 
 /// How long a command waits for a VIP to get an owner (the host elected to answer for it), and the
 /// polling interval. A timeout is reported, but is no error.
 const TIMEOUT: Duration = Duration::from_secs(5);
 const INTERVAL: Duration = Duration::from_millis(50);
 
-/// Publishes or removes a port of a VIP. Without an address, lists the published services.
+/// Publishes or removes ports. Without any, lists the published services.
 pub(super) fn publish(context: &mut Context<'_>, arguments: Publish) -> Result<ExitCode, CliError> {
-    let Some(VipPort(at, protocol)) = arguments.at else {
+    let Some(VipPort(ports)) = arguments.at else {
         let status = status::get(context)?;
         let json = serde_json::json!({ "published": status.published });
         return list(context, &json, &published(&status));
     };
     let to = match (arguments.to, arguments.remove) {
         (_, true) => None,
-        (Some(NamedPort(name, port)), false) => Some(entries::Published {
+        (Some(NamedPort(_, first, Some(last))), false)
+            if last - first != ports.last - ports.first =>
+        {
+            return Err(CliError::Usage(format!(
+                "{ports} and {first}-{last} differ in length; give only the backend's first port"
+            )));
+        }
+        (Some(NamedPort(name, port, _)), false) => Some(entries::Published {
             name,
             port,
             is_local: arguments.local,
         }),
         (None, false) => {
             return Err(CliError::Usage(format!(
-                "missing backend NAME:PORT, as in `weft publish {at} web:8443`"
+                "missing backend NAME:PORT, as in `weft publish {ports} web:8443`"
             )));
         }
     };
 
-    let is_this_port = |line: &weft_api::Published| {
-        SocketAddr::new(line.address, line.port) == at
-            && line.protocol.eq_ignore_ascii_case(protocol.name())
-    };
-    let shown = port(at, &protocol.name().to_lowercase());
     // Read before the change, after which a removed port looks like one that was never published.
-    let is_unknown = to.is_none() && !status::get(context)?.published.iter().any(is_this_port);
-    let submitted =
-        cluster_entry::submit(context, &arguments.signing, &[((at, protocol), to.clone())])?;
+    let before = status::get(context)?;
+    let ports = Ports {
+        at: resolve(ports.at, &before)?,
+        ..ports
+    };
+    let shown = ports.to_string();
+    let is_this_port = |line: &weft_api::Published| line.ports() == shown;
+    let is_unknown = to.is_none() && !before.published.iter().any(is_this_port);
+    let entry = [ports.entry(to.clone())].into_iter();
+    let submitted = cluster_entry::submit_all(context, &arguments.signing, entry)?;
 
     let mut lines = Vec::new();
     if let Some(backend) = to {
@@ -56,11 +66,10 @@ pub(super) fn publish(context: &mut Context<'_>, arguments: Publish) -> Result<E
             status.published.into_iter().find(is_this_port)?.host
         })?;
         lines.push(format!(
-            "{shown} forwards to {}:{}{}, {}",
-            backend.name,
-            backend.port,
+            "{shown} forwards to {}{}{}",
+            ports.target(&backend),
             local_mark(backend.is_local),
-            owner_text(host)
+            owner_text(&ports.at, host)
         ));
     }
     if is_unknown {
@@ -69,6 +78,36 @@ pub(super) fn publish(context: &mut Context<'_>, arguments: Publish) -> Result<E
         ));
     }
     submitted.finish(context, lines)
+}
+
+/// Replaces an address or the peer name of a host by its nickname. Anything else is left for the
+/// router to judge.
+fn resolve(place: Place, status: &Status) -> Result<Place, CliError> {
+    let own = &status.peer;
+    let peers = status.peers.iter();
+    let peers = peers.map(|peer| (&peer.nickname, &peer.name, &peer.underlay_addresses));
+    let hosts = peers.chain([(&own.nickname, &own.name, &own.underlay_addresses)]);
+    let meant = hosts.filter(|(nickname, name, addresses)| match &place {
+        Place::Host(word) => *name == word || nickname.eq_ignore_ascii_case(word),
+        Place::Vip(address) => addresses.contains(address),
+    });
+    let nicknames: BTreeSet<&str> = meant.map(|(nickname, ..)| nickname.as_str()).collect();
+
+    let published = status.published.iter().map(|line| line.address);
+    let mut vips = published.chain(status.egress.iter().map(|line| line.address));
+    let is_exact = match &place {
+        Place::Host(word) => nicknames.contains(word.as_str()),
+        Place::Vip(address) => vips.any(|vip| vip == *address),
+    };
+    match Vec::from_iter(nicknames)[..] {
+        _ if is_exact => Ok(place),
+        [] => Ok(place),
+        [only] => Ok(Place::Host(only.to_owned())),
+        ref several => {
+            let several = several.join(", ");
+            Err(anyhow::anyhow!("{place} may mean any of {several}; specify one of these").into())
+        }
+    }
 }
 
 pub(super) fn egress(context: &mut Context<'_>, arguments: Egress) -> Result<ExitCode, CliError> {
@@ -108,8 +147,8 @@ pub(super) fn egress(context: &mut Context<'_>, arguments: Egress) -> Result<Exi
                 .host
         })?;
         lines.push(format!(
-            "{name} uses egress IP {address}, {}",
-            owner_text(host)
+            "{name} uses egress IP {address}{}",
+            owner_text(&Place::Vip(address), host)
         ));
     }
     if is_unknown {
@@ -140,10 +179,13 @@ pub(super) fn local_mark(is_local: bool) -> &'static str {
     if is_local { " (local)" } else { "" }
 }
 
-fn owner_text(host: Option<String>) -> String {
-    match host {
-        Some(host) => format!("VIP owned by {host}"),
-        None => "but the VIP has no owner yet; see `weft status`".to_owned(),
+/// Returns the end of a sentence about `place`, whose connections `host` forwards.
+fn owner_text(place: &Place, host: Option<String>) -> String {
+    match (place, host) {
+        (Place::Vip(_), Some(host)) => format!(", VIP owned by {host}"),
+        (Place::Vip(_), None) => ", but the VIP has no owner yet; see `weft status`".to_owned(),
+        (Place::Host(_), Some(_)) => String::new(),
+        (Place::Host(host), None) => format!(", but {host} has not begun; see `weft status`"),
     }
 }
 
@@ -161,15 +203,6 @@ pub(super) fn list(
     Ok(ExitCode::Done)
 }
 
-/// Formats an address and port in command-line syntax, where TCP is implied.
-pub(super) fn port(at: SocketAddr, protocol: &str) -> String {
-    if protocol == "tcp" {
-        at.to_string()
-    } else {
-        format!("{at}/{protocol}")
-    }
-}
-
 fn published(status: &Status) -> String {
     if status.published.is_empty() {
         return "no published services; add one with `weft publish ADDRESS:PORT NAME:PORT`\n"
@@ -181,9 +214,8 @@ fn published(status: &Status) -> String {
             .out_of_rotation
             .iter()
             .map(|idle| format!("{} on {} ({})", idle.address, idle.host, idle.reason));
-        let at = port(SocketAddr::new(line.address, line.port), &line.protocol);
         table.row([
-            at,
+            line.ports(),
             format!("{}{}", line.to, local_mark(line.is_local)),
             status::or_nothing(line.host.as_ref()),
             status::or_nothing(line.serving),

@@ -38,4 +38,7 @@ pub enum Kind {
     RouteWithdrawal = 44,
     MulticastGroups = 46,
     LinkRates = 48,
+    PublishedPorts = 50,
+    Forwarder = 52,
+    PortInquiry = 53,
 }

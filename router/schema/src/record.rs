@@ -304,6 +304,19 @@ pub struct Published {
     pub is_local: bool,
 }
 
+/// A host that uses its own addresses in place of a VIP.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Forwarder {
+    /// Why it forwards no published port.
+    #[prost(string, optional, tag = "1")]
+    pub obstacle: Option<String>,
+    #[prost(bytes, repeated, tag = "2")]
+    pub snat_addresses: Vec<Vec<u8>>,
+    /// The answer to each `PortInquiry`, by its number: why the ports are not free, or nothing.
+    #[prost(btree_map = "uint64, string", tag = "3")]
+    pub answers: BTreeMap<u64, String>,
+}
+
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Egress {
     #[prost(bytes, tag = "1")]

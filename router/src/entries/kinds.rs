@@ -22,7 +22,9 @@ use crate::policy::entries::{AppliedPolicy, Denied, PolicyState};
 use crate::policy::host_ports::HostPorts;
 use crate::routes::entries::{RouteApproval, RouteWithdrawal, RoutedSubnet};
 use crate::vip::election::Candidate;
-use crate::vip::entries::{Egress, EgressUsers, Inquiry, Published};
+use crate::vip::entries::{
+    Egress, EgressUsers, Forwarder, Inquiry, PortInquiry, Published, PublishedPorts,
+};
 
 /// The most peers and the most cluster entries that `weft status` reports as unreadable.
 const REPORT_LIMIT: usize = 10;
@@ -50,6 +52,9 @@ pub fn reencode(entry: RawEntry<'_>) -> Option<Result<Vec<u8>, Unreadable>> {
         Kind::RemovalVote => entry.reencode::<RemovalVote>(),
         Kind::AppliedPolicy => entry.reencode::<AppliedPolicy>(),
         Kind::Published => entry.reencode::<Published>(),
+        Kind::PublishedPorts => entry.reencode::<PublishedPorts>(),
+        Kind::Forwarder => entry.reencode::<Forwarder>(),
+        Kind::PortInquiry => entry.reencode::<PortInquiry>(),
         Kind::Egress => entry.reencode::<Egress>(),
         Kind::Candidate => entry.reencode::<Candidate>(),
         Kind::Inquiry => entry.reencode::<Inquiry>(),

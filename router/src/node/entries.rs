@@ -4,7 +4,6 @@
 //! carries them in hexadecimal. A *tombstone* is the entry that a deletion leaves.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 
 use weft_api::{ApiError, EntryState, ListedEntry, Response, parse_full_name};
 use weft_gossip::{AdminError, ClusterEntries, ClusterEntry, EntryError};
@@ -18,6 +17,7 @@ use crate::policy::entries::AppliedPolicy;
 use crate::reconcile::Pending;
 use crate::routes::entries::{RouteApproval, RouteWithdrawal};
 use crate::vip::entries::{Egress, Published};
+use crate::vip::ports::Ports;
 
 impl Calls<'_> {
     /// Validates a change of cluster entries as a whole, and gossips the entries that differ.
@@ -34,18 +34,19 @@ impl Calls<'_> {
         self.wait_for_sync()?;
 
         let mut policies = BTreeMap::new();
+        let mut published = BTreeMap::new();
         let mut lines = Vec::new();
         for entry in &entries {
             if let Some((id, policy)) = entry.read::<AppliedPolicy>() {
                 policies.insert(id, policy.into_result().map_err(|_| unreadable())?);
-            } else if let Some(((address, _), to)) = entry.read::<Published>() {
-                // A tombstone has no value, and needs no check.
-                if let Some(to) = to.into_result().map_err(|_| unreadable())? {
-                    lines.extend(self.check_vip(address.ip(), &to.name)?);
-                }
+            } else if let Some((ports, to)) = Ports::read(entry) {
+                published.insert(ports, to.map_err(|_| unreadable())?);
             } else if let Some(((name, _), egress)) = entry.read::<Egress>() {
                 if let Some(Egress(address)) = egress.into_result().map_err(|_| unreadable())? {
-                    lines.extend(self.check_vip(address, &name)?);
+                    lines.extend(self.check_name(&name)?);
+                    let network = &self.peers.network;
+                    let vips = &mut self.local.vips;
+                    vips.check_address(address, self.call.since, network, self.now)?;
                 }
             } else if entry.id::<RouteApproval>().is_none()
                 && entry.id::<RouteWithdrawal>().is_none()
@@ -54,6 +55,7 @@ impl Calls<'_> {
                 return Err(unreadable().into());
             }
         }
+        lines.extend(self.check_published(&published)?);
         self.check_cluster_policies(&policies)?;
         let applied = self.local.policies.applied();
         lines.extend(applied.check(&policies, &self.local.workloads())?);
@@ -134,16 +136,32 @@ impl Calls<'_> {
         Err(ApiError::failed(text).into())
     }
 
-    /// Validates a new VIP for the containers with a given name, and returns hints.
-    fn check_vip(&mut self, address: IpAddr, name: &str) -> Result<Vec<String>, Failure> {
+    /// Validates the ports that a change publishes, and returns hints. `None` removes ports.
+    fn check_published(
+        &mut self,
+        change: &BTreeMap<Ports, Option<Published>>,
+    ) -> Result<Vec<String>, Failure> {
+        let mut lines = Vec::new();
+        for (ports, to) in change {
+            let Some(to) = to else { continue };
+            if !ports.is_one_of_vip() {
+                self.check_all_have([0, 3], "a range of ports, or a port of a host")?;
+            }
+            lines.extend(self.check_name(&to.name)?);
+            let network = &self.peers.network;
+            let vips = &mut self.local.vips;
+            vips.check_ports(ports, change, self.call.since, network, self.now)?;
+        }
+        Ok(lines)
+    }
+
+    /// Validates the name of the containers that an entry is for, and returns hints.
+    fn check_name(&self, name: &str) -> Result<Vec<String>, Failure> {
         if parse_full_name(name).as_deref() != Some(name) {
             return Err(
                 ApiError::usage(format!("'{name:.80}' is not a valid container name")).into(),
             );
         }
-        self.local
-            .vips
-            .check_address(address, self.call.since, &self.peers.network, self.now)?;
 
         let mut lines = Vec::new();
         if !self.local.names.has(name) {

@@ -7,6 +7,7 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 
 use weft_fastpath::{Member, VIP_EXEMPTION};
 use weft_policy::{
@@ -27,7 +28,7 @@ pub(crate) struct Exemptions {
     pub(crate) trusted: Vec<Exemption>,
 }
 
-/// Allows `hosts`, identified by their SNAT addresses, to forward client connections to one port
+/// Allows `hosts`, identified by their SNAT addresses, to forward client connections to some ports
 /// of `containers`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Exemption {
@@ -35,7 +36,7 @@ pub(crate) struct Exemption {
     pub(crate) containers: BTreeSet<IpAddr>,
     /// The IP protocol number.
     pub(crate) protocol: u8,
-    pub(crate) port: u16,
+    pub(crate) ports: RangeInclusive<u16>,
 }
 
 impl Exemptions {
@@ -119,8 +120,8 @@ impl Exemption {
             }),
             ports: Some(vec![Ports {
                 protocol,
-                first: self.port,
-                last: self.port,
+                first: *self.ports.start(),
+                last: *self.ports.end(),
                 at,
             }]),
         };

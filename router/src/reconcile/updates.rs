@@ -66,6 +66,8 @@ pub struct KernelStatus {
     pub nics: Option<Nics>,
     /// The VIPs whose rules, and the policies of whose backends, are in the kernel.
     pub vips: BTreeSet<IpAddr>,
+    /// The result of [`weft_fastpath::bound_ports`].
+    pub bound_ports: BTreeMap<u64, Option<u16>>,
     /// The host's addresses in the underlay; `None` until they have been read.
     pub underlay: Option<Vec<weft_fastpath::UnderlayAddress>>,
     /// The interfaces with an address in a trusted subnet; `None` if none can be ruled out.

@@ -1,20 +1,26 @@
 //! The configured VIPs, and the local containers that use them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use weft_api::Vips;
 use weft_fastpath::nat::Protocol;
-use weft_gossip::ClusterEntries;
+use weft_fastpath::vip::Frontend;
+use weft_gossip::{ClusterEntries, RecordEntry as _};
 
-use super::entries::{Egress, Published};
+use super::entries::{Egress, Published, PublishedPorts};
+use super::ports::{Place, Ports};
+use crate::config::Settings;
 use crate::containers::Containers;
 use crate::containers::attachments::Attachment;
 
 /// The VIPs that cluster entries and Kubernetes request.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct VipConfig {
-    pub(super) ingress: BTreeMap<(SocketAddr, Protocol), Published>,
+    /// All that `weft publish` has published. No two of them overlap.
+    pub(super) published: BTreeMap<Ports, Published>,
+    /// Those of them that this host may forward: the ports of VIPs, and its own.
+    pub(super) ingress: BTreeMap<Frontend, Published>,
     /// Container names, each with its egress VIP.
     pub(super) egress: BTreeSet<(String, IpAddr)>,
     pub(super) kubernetes: Vips,
@@ -23,13 +29,26 @@ pub(super) struct VipConfig {
 }
 
 impl VipConfig {
-    pub(super) fn new(cluster_entries: &ClusterEntries, kubernetes: Vips) -> Self {
+    pub(super) fn new(
+        cluster_entries: &ClusterEntries,
+        kubernetes: Vips,
+        settings: &Settings,
+    ) -> Self {
         let egress = cluster_entries
             .readable()
             .map(|((name, _), Egress(address))| (name, address))
             .collect();
+        let published = read_published(cluster_entries);
+        let mut ingress = BTreeMap::new();
+        for (ports, to) in &published {
+            if !matches!(&ports.at, Place::Host(host) if *host != settings.nickname) {
+                let addresses = addresses_at(&ports.at, settings).into_iter();
+                ingress.extend(addresses.map(|address| (ports.frontend(address), to.clone())));
+            }
+        }
         let mut config = Self {
-            ingress: cluster_entries.readable().collect(),
+            published,
+            ingress,
             egress,
             kubernetes,
             addresses: BTreeSet::new(),
@@ -40,7 +59,7 @@ impl VipConfig {
             .iter()
             .map(|service| service.address);
         config.addresses = config
-            .published()
+            .ingress_addresses()
             .chain(config.egress_addresses())
             .chain(services)
             .collect();
@@ -57,12 +76,22 @@ impl VipConfig {
 
     /// Whether a port is published to the containers with this name.
     pub(super) fn publishes(&self, name: &str) -> bool {
-        self.ingress.values().any(|to| to.name == name)
+        self.published.values().any(|to| to.name == name)
     }
 
     /// The ingress VIPs from `weft publish`.
-    fn published(&self) -> impl Iterator<Item = IpAddr> {
-        self.ingress.keys().map(|(address, _)| address.ip())
+    fn ingress_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        let all = self.ingress.keys().map(|frontend| frontend.address);
+        all.filter(|address| !address.is_unspecified())
+    }
+
+    /// The nicknames of the hosts that stand in for a VIP.
+    pub(super) fn hosts(&self) -> BTreeSet<&str> {
+        let hosts = self.published.keys().filter_map(|ports| match &ports.at {
+            Place::Host(nickname) => Some(nickname.as_str()),
+            Place::Vip(_) => None,
+        });
+        hosts.collect()
     }
 
     /// The egress VIPs.
@@ -115,7 +144,7 @@ impl VipConfig {
     fn ports(&self, address: IpAddr) -> impl Iterator<Item = &Published> {
         self.ingress
             .iter()
-            .filter(move |((port, _), _)| port.ip() == address)
+            .filter(move |(frontend, _)| frontend.address == address)
             .map(|(_, to)| to)
     }
 
@@ -158,4 +187,38 @@ impl VipConfig {
         }
         users
     }
+}
+
+/// Reads the entries of `weft publish`. Two hosts may have written overlapping ones at the same
+/// time, and every router then keeps the same of these.
+fn read_published(cluster_entries: &ClusterEntries) -> BTreeMap<Ports, Published> {
+    let kinds = [Published::KIND, PublishedPorts::KIND].into_iter();
+    let entries = kinds.flat_map(|kind| cluster_entries.of_kind(kind));
+    let all: BTreeMap<Ports, Published> = entries
+        .filter_map(Ports::read)
+        .filter_map(|(ports, to)| Some((ports, to.ok()??)))
+        .collect();
+    let mut kept = BTreeMap::<Ports, Published>::new();
+    for (ports, to) in all {
+        let previous = kept.keys().next_back();
+        if ports.last_of(&to).is_some() && !previous.is_some_and(|one| one.overlaps(&ports)) {
+            kept.insert(ports, to);
+        }
+    }
+    kept
+}
+
+/// Returns the address of a VIP, or for a host the unspecified one of each IP version that
+/// containers have.
+pub(super) fn addresses_at(place: &Place, settings: &Settings) -> Vec<IpAddr> {
+    match place {
+        Place::Vip(address) => vec![*address],
+        Place::Host(_) => own_addresses(settings).collect(),
+    }
+}
+
+/// Returns what stands for a host's own addresses, in each IP version that containers have.
+pub(super) fn own_addresses(settings: &Settings) -> impl Iterator<Item = IpAddr> + use<> {
+    let six = settings.ipv6.map(|_| Ipv6Addr::UNSPECIFIED.into());
+    [Ipv4Addr::UNSPECIFIED.into()].into_iter().chain(six)
 }

@@ -6,17 +6,18 @@
 //! candidate's own programs have its bridge address, which is not exempt.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use ipnet::IpNet;
-use weft_fastpath::nat::Protocol;
-use weft_fastpath::vip::{Backend, DesiredVips, Egress, OwnedVip, VipOwner};
+use weft_fastpath::vip::{Backend, DesiredVips, Egress, Frontend, OwnedVip, VipOwner};
 use weft_fastpath::{BridgePort, SecondaryInterface, SecondaryInterfaces};
 use weft_gossip::PeerName;
 use weft_policy::Connection;
 
 use super::VipController;
+use super::config::addresses_at;
 use super::entries::Published;
+use super::ports::Place;
 use crate::containers::Containers;
 use crate::containers::attachments::Attachment;
 use crate::containers::index::{Listed, NameIndex};
@@ -177,7 +178,7 @@ impl VipController {
     pub(crate) fn compute_plan(&self, context: &PlanContext<'_>) -> Plan {
         let ports = self.config.ingress.iter();
         let mut remote = ports
-            .filter(|((vip, _), _)| self.electors.contains_key(&vip.ip()))
+            .filter(|(port, _)| self.forwards(port.address))
             .flat_map(|(port, to)| self.remote_backends(*port, to, context));
         let kernel = if self.is_watched() {
             self.kernel(context)
@@ -207,7 +208,7 @@ impl VipController {
             .config
             .ingress
             .iter()
-            .filter(|((port, _), _)| port.ip() == vip)
+            .filter(|(port, _)| port.address == vip)
         {
             let mut remote = self.remote_backends(*port, to, context);
             if context.containers.serving(&to.name).next().is_some()
@@ -269,7 +270,7 @@ impl VipController {
             .config
             .ingress
             .iter()
-            .filter(|((address, _), _)| is_candidate(&address.ip()));
+            .filter(|(port, _)| self.forwards(port.address));
         let mut desired = DesiredVips {
             is_watched: true,
             closed: self.config.addresses().filter(is_candidate).collect(),
@@ -281,6 +282,7 @@ impl VipController {
             ingress: ingress
                 .map(|(port, to)| (*port, self.backends(*port, to, context)))
                 .collect(),
+            probes: self.fixed.probes(),
             egress: self.desired_egress(context),
             ..DesiredVips::default()
         };
@@ -302,12 +304,18 @@ impl VipController {
             }
         }
 
+        let own6 = IpAddr::from(Ipv6Addr::UNSPECIFIED);
+        if desired.ingress.keys().any(|port| port.address == own6) {
+            desired.forwarding6.extend(self.nics_with_ipv6());
+        }
+
         // Without a backend for a `--local` port, this host and its containers are clients of the
         // owner like any other.
         let via_owner = desired.ingress.extract_if(.., |port, backends| {
             backends.is_empty()
                 && self.config.ingress[port].is_local
-                && !desired.owned.contains_key(&port.0.ip())
+                && !port.address.is_unspecified()
+                && !desired.owned.contains_key(&port.address)
         });
         desired.via_owner = via_owner.map(|(port, _)| port).collect();
 
@@ -327,11 +335,17 @@ impl VipController {
         desired
     }
 
+    fn nics_with_ipv6(&self) -> impl Iterator<Item = String> {
+        let nics = self.nics.iter().flat_map(|nics| &nics.all);
+        nics.filter(|(_, nic)| nic.addresses.iter().any(|net| net.addr().is_ipv6()))
+            .map(|(name, _)| name.clone())
+    }
+
     /// Whether a VIP's traffic is forwarded over sleeve, and would therefore be interrupted if this
     /// router stopped.
     fn needs_router(&self, address: IpAddr, desired: &DesiredVips, network: &Network) -> bool {
-        for ((port, _), backends) in &desired.ingress {
-            if port.ip() == address
+        for (port, backends) in &desired.ingress {
+            if port.address == address
                 && !backends.is_empty()
                 && backends.iter().all(|backend| backend.needs_router)
             {
@@ -374,13 +388,8 @@ impl VipController {
 
     /// Returns the backends of a published port. Those in other sites, and after them those on
     /// unreachable hosts, are included only if there are no others.
-    fn backends(
-        &self,
-        port: (SocketAddr, Protocol),
-        to: &Published,
-        context: &PlanContext<'_>,
-    ) -> Vec<Backend> {
-        let published = port.0.ip();
+    fn backends(&self, port: Frontend, to: &Published, context: &PlanContext<'_>) -> Vec<Backend> {
+        let published = port.address;
         let mut backends = Vec::new();
         for container in context.containers.serving(&to.name) {
             let addresses = context.containers.all_addresses(container);
@@ -421,7 +430,7 @@ impl VipController {
     /// Returns the backends of a published port on other hosts.
     pub(super) fn remote_backends(
         &self,
-        (vip, protocol): (SocketAddr, Protocol),
+        frontend: Frontend,
         to: &Published,
         context: &PlanContext<'_>,
     ) -> impl Iterator<Item = RemoteBackend> {
@@ -429,11 +438,11 @@ impl VipController {
         let snat = Vec::from_iter(self.snat_addresses(context.containers));
         let policies = context.policies.resolved().policies();
         let mut protocols = weft_policy::Protocol::ALL.into_iter();
-        let protocol = protocols.find(|known| known.number() == protocol as u8);
+        let protocol = protocols.find(|known| known.number() == frontend.protocol as u8);
 
         let replicas = context.names.called_elsewhere(&to.name);
         replicas.filter_map(move |(peer, replica)| {
-            let server = backend_address(vip.ip(), replica)?;
+            let server = backend_address(frontend.address, replica)?;
             if to.is_local || !replica.is_backend() {
                 return None;
             }
@@ -529,13 +538,13 @@ impl VipController {
             .config
             .ingress
             .iter()
-            .filter(|((vip, _), _)| self.electors.contains_key(&vip.ip()));
-        let backends = ports.flat_map(|((vip, _), to)| {
+            .filter(|(port, _)| self.forwards(port.address));
+        let backends = ports.flat_map(|(port, to)| {
             let replicas = context.names.called_elsewhere(&to.name);
-            replicas.filter_map(|(_, replica)| backend_address(vip.ip(), replica))
+            replicas.filter_map(|(_, replica)| backend_address(port.address, replica))
         });
         let mut exemptions = Exemptions {
-            is_published: !self.config.ingress.is_empty(),
+            is_published: !self.config.published.is_empty(),
             has_egress: !self.config.egress.is_empty(),
             backends: backends.collect(),
             trusted: Vec::new(),
@@ -543,7 +552,7 @@ impl VipController {
 
         // This includes `--local` ports, which may still have connections from before they became
         // local.
-        for ((published, protocol), to) in &self.config.ingress {
+        for (ports, to) in &self.config.published {
             let here: Vec<&Attachment> = context
                 .containers
                 .connected()
@@ -552,26 +561,46 @@ impl VipController {
             if here.is_empty() {
                 continue;
             }
-            let candidates = self.advertisements.candidates(published.ip());
-            let others = candidates.filter(|(peer, _)| *peer != self.settings.me);
-            let hosts: BTreeSet<IpAddr> = others
-                .filter_map(|(_, candidate)| candidate.trusted_address())
-                .collect();
-            if !hosts.is_empty() {
+            for address in addresses_at(&ports.at, &self.settings) {
+                let hosts = self.trusted_addresses(&ports.at, address);
+                if hosts.is_empty() {
+                    continue;
+                }
                 // Other hosts forward only to a container's first address, and evaluate policies
                 // only for that address.
                 let first = |one: &&Attachment| {
-                    of_version(published.ip(), context.containers.all_addresses(one)).next()
+                    of_version(address, context.containers.all_addresses(one)).next()
                 };
-                let containers = here.iter().filter_map(first).collect();
                 exemptions.trusted.push(Exemption {
                     hosts,
-                    containers,
-                    protocol: *protocol as u8,
-                    port: to.port,
+                    containers: here.iter().filter_map(first).collect(),
+                    protocol: ports.protocol as u8,
+                    ports: to.port..=ports.last_of(to).unwrap_or(to.port),
                 });
             }
         }
         exemptions
+    }
+
+    /// Returns the SNAT addresses from which other hosts may forward the clients of a place, in the
+    /// IP version of `like`.
+    fn trusted_addresses(&self, place: &Place, like: IpAddr) -> BTreeSet<IpAddr> {
+        let me = self.settings.me;
+        match place {
+            Place::Vip(vip) => {
+                let candidates = self.advertisements.candidates(*vip);
+                let others = candidates.filter(|(peer, _)| *peer != me);
+                others
+                    .filter_map(|(_, one)| one.trusted_address())
+                    .collect()
+            }
+            Place::Host(nickname) => {
+                let others = self.fixed.called(nickname).filter(|(peer, _)| *peer != me);
+                let first = others.filter_map(|(_, one)| {
+                    of_version(like, one.entry.snat_addresses.iter().copied()).next()
+                });
+                first.collect()
+            }
+        }
     }
 }

@@ -1,7 +1,7 @@
 //! Cluster entries that configure VIPs, and the record entries with which routers elect their
 //! owners.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use weft_fastpath::MacAddr;
@@ -11,13 +11,14 @@ use weft_gossip::schema::{Schema, Unreadable};
 use weft_schema::{Kind, record as wire};
 
 use super::election::{Candidate, CandidateState};
+use super::ports::Ports;
 
 /// Forwards a port of a VIP to the containers with a given name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Published {
     /// The full name of the backend containers.
     pub name: String,
-    /// The destination port on the backend containers.
+    /// The destination port on the backend containers; for a range, the first.
     pub port: u16,
     /// Whether only the backends on the VIP's owner get traffic, so that they see the client's
     /// address.
@@ -27,6 +28,42 @@ pub struct Published {
 impl RecordEntry for Published {
     const KIND: u16 = Kind::Published as u16;
     type Id = (SocketAddr, Protocol);
+}
+
+/// The same for a range of ports, or for the ports of a host.
+#[derive(Debug)]
+pub struct PublishedPorts(pub Published);
+
+impl RecordEntry for PublishedPorts {
+    const KIND: u16 = Kind::PublishedPorts as u16;
+    type Id = Ports;
+}
+
+/// What a host says about itself while an entry or an inquiry names it in place of a VIP.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Forwarder {
+    /// Why it forwards no published port.
+    pub obstacle: Option<String>,
+    /// Its SNAT addresses, once its kernel evaluates the policies of the backends.
+    pub snat_addresses: BTreeSet<IpAddr>,
+    /// The answer to each [`PortInquiry`], by its number: why the ports are not free, or an empty
+    /// string.
+    pub answers: BTreeMap<u64, String>,
+}
+
+impl RecordEntry for Forwarder {
+    const KIND: u16 = Kind::Forwarder as u16;
+    type Id = ();
+}
+
+/// Asks a host whether some of its ports are free.
+#[derive(Debug)]
+pub struct PortInquiry;
+
+impl RecordEntry for PortInquiry {
+    const KIND: u16 = Kind::PortInquiry as u16;
+    /// A number that no other inquiry has, and the ports.
+    type Id = (u64, Ports);
 }
 
 /// The VIP that the containers with a given name use as their source address for external traffic.
@@ -63,6 +100,39 @@ impl RecordEntry for EgressUsers {
 }
 
 weft_gossip::empty_schema!(Inquiry);
+weft_gossip::empty_schema!(PortInquiry);
+
+impl Schema for PublishedPorts {
+    type Wire = wire::Published;
+
+    fn to_wire(&self) -> Self::Wire {
+        self.0.to_wire()
+    }
+
+    fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
+        Schema::from_wire(wire).map(Self)
+    }
+}
+
+impl Schema for Forwarder {
+    type Wire = wire::Forwarder;
+
+    fn to_wire(&self) -> Self::Wire {
+        Self::Wire {
+            obstacle: self.obstacle.clone(),
+            snat_addresses: self.snat_addresses.to_wire(),
+            answers: self.answers.clone(),
+        }
+    }
+
+    fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
+        Ok(Self {
+            obstacle: wire.obstacle,
+            snat_addresses: Schema::from_wire(wire.snat_addresses)?,
+            answers: wire.answers,
+        })
+    }
+}
 
 impl Schema for Published {
     type Wire = wire::Published;

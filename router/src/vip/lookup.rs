@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-use weft_fastpath::nat::Protocol;
+use weft_fastpath::nat::HostPort;
 use weft_gossip::{PeerName, Record};
 
 use super::VipController;
 use super::election::Candidate;
-use super::entries::EgressUsers;
+use super::entries::{EgressUsers, Published};
+use super::ports::{Place, Ports};
 use crate::containers::index::NameIndex;
 use crate::peers::network::Network;
 
@@ -28,21 +29,31 @@ impl VipController {
             .is_some_and(Candidate::is_eligible)
     }
 
-    /// Whether a port is published with `--local`.
-    pub(crate) fn is_local(&self, port: (SocketAddr, Protocol)) -> bool {
-        self.config.ingress.get(&port).is_some_and(|to| to.is_local)
+    /// Returns where one port is forwarded to; `None` if it is not published.
+    pub(crate) fn published_at(&self, at: Place, port: HostPort) -> Option<Published> {
+        let wanted = Ports {
+            at,
+            protocol: port.protocol,
+            first: port.port,
+            last: port.port,
+        };
+        let mut all = self.config.published.iter();
+        let (ports, to) = all.find(|(ports, _)| ports.overlaps(&wanted))?;
+        Some(Published {
+            port: to.port + (port.port - ports.first),
+            ..to.clone()
+        })
     }
 
-    /// Returns the backends in the DNAT rules of `host`, each with its own host; `None` if the port
-    /// is not published.
+    /// Returns the backends in the DNAT rules of `host` for the clients of `vip`, each with its own
+    /// host.
     pub(crate) fn backends_on(
-        &self,
         host: PeerName,
-        (vip, protocol): (SocketAddr, Protocol),
+        vip: IpAddr,
+        to: &Published,
         names: &NameIndex,
         network: &Network,
-    ) -> Option<Vec<(PeerName, SocketAddr)>> {
-        let to = self.config.ingress.get(&(vip, protocol))?;
+    ) -> Vec<(PeerName, SocketAddr)> {
         let site = |peer| {
             &network
                 .mesh
@@ -71,7 +82,7 @@ impl VipController {
                 .or_default()
                 .push((peer, SocketAddr::new(*address, to.port)));
         }
-        Some(by_rank.into_values().next().unwrap_or_default())
+        by_rank.into_values().next().unwrap_or_default()
     }
 
     /// Returns the egress VIP of a container on the host with this record.

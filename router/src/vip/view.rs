@@ -1,15 +1,18 @@
 //! VIPs as the API reports them: conflict checks for new ones, their owners, and their problems.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
 
 use weft_api::{
     ApiError, Code, Egress, Finding, IdleBackend, Problem, Published, Remedy, Severity,
 };
+use weft_gossip::PeerName;
 
-use super::election::CandidateState;
+use super::election::{Candidate, CandidateState};
 use super::entries;
+use super::fixed::shown;
+use super::ports::{Place, Ports};
 use super::{PlanContext, VipController};
 use crate::api::Failure;
 use crate::peers::network::Network;
@@ -19,8 +22,70 @@ const ADDRESS_LIMIT: usize = 256;
 /// How long to wait for any candidate to respond to an inquiry, which asks the hosts in an
 /// address's subnet (the candidates) to probe it.
 const INQUIRY_TIMEOUT: Duration = Duration::from_secs(2);
+/// The most ports in a range whose backends have other numbers. Each is an element of a map.
+const SHIFT_LIMIT: u16 = 4096;
+
+impl Place {
+    /// The VIP, or for a host the unspecified IPv4 address.
+    fn address(&self) -> IpAddr {
+        match self {
+            Self::Vip(address) => *address,
+            Self::Host(_) => Ipv4Addr::UNSPECIFIED.into(),
+        }
+    }
+
+    /// Names it as the subject of a sentence.
+    fn subject(&self) -> String {
+        match self {
+            Self::Vip(address) => format!("VIP {address}"),
+            Self::Host(nickname) => format!("a published port of {nickname}"),
+        }
+    }
+}
 
 impl VipController {
+    /// Succeeds if `ports` may be published. `change` has all that one API call publishes or
+    /// removes, and `since` is the arrival time of that call.
+    pub(crate) fn check_ports(
+        &mut self,
+        ports: &Ports,
+        change: &BTreeMap<Ports, Option<entries::Published>>,
+        since: Instant,
+        network: &Network,
+        now: Instant,
+    ) -> Result<(), Failure> {
+        let reject = |reason: String| {
+            Err(ApiError::failed(format!("{ports} cannot be published: {reason}")).into())
+        };
+        let Some(Some(to)) = change.get(ports) else {
+            return Ok(());
+        };
+        if ports.last_of(to).is_none() {
+            return reject(format!("the range from port {} passes 65535", to.port));
+        }
+        if to.port != ports.first && ports.last - ports.first >= SHIFT_LIMIT {
+            return reject(format!(
+                "at most {SHIFT_LIMIT} ports can change their numbers; keep these, or split the \
+                 range"
+            ));
+        }
+        let existing = self.config.published.keys();
+        let new = change.iter().filter(|(_, to)| to.is_some());
+        let mut others = existing
+            .filter(|other| !change.contains_key(other))
+            .chain(new.map(|(other, _)| other));
+        if let Some(other) = others.find(|other| *other != ports && other.overlaps(ports)) {
+            return reject(format!(
+                "it overlaps {other}; remove that first, or choose other ports"
+            ));
+        }
+        match &ports.at {
+            _ if self.config.published.contains_key(ports) => Ok(()),
+            Place::Vip(address) => self.check_address(*address, since, network, now),
+            Place::Host(nickname) => self.check_host_ports(ports, nickname, since, network, now),
+        }
+    }
+
     /// Succeeds if `address` is already a VIP or is free to become one. `since` is the arrival time
     /// of the API call.
     pub(crate) fn check_address(
@@ -51,6 +116,13 @@ impl VipController {
 
         // The call is retried until the hosts in the LAN have probed the address.
         self.inquire(address, now);
+        let is_own = |(_, one): &(PeerName, &Candidate)| one.heard() == Some(one.mac);
+        if let Some((peer, _)) = self.advertisements.reachable(address).find(is_own) {
+            return reject(format!(
+                "it is an address of {}; specify that nickname, or an unused LAN address",
+                network.nickname(peer)
+            ));
+        }
         if let Some(mac) = self.advertisements.foreign_owner(address) {
             return reject(format!(
                 "it is in use by the device with the MAC address {mac}; specify an unused LAN \
@@ -110,33 +182,52 @@ impl VipController {
             .map(|peer| peer.to_string())
     }
 
+    /// Returns the host that forwards the connections of a place.
+    fn forwarder(&self, place: &Place, network: &Network) -> Option<PeerName> {
+        match place {
+            Place::Vip(address) => self.advertisements.owner(*address, network),
+            Place::Host(nickname) => {
+                let owner = self.fixed.owner(nickname, network)?;
+                let mut named = self.fixed.called(nickname);
+                let (_, one) = named.find(|(peer, _)| *peer == owner)?;
+                one.entry.obstacle.is_none().then_some(owner)
+            }
+        }
+    }
+
     fn published_port(
         &self,
-        port: SocketAddr,
+        at: &Place,
+        port: u16,
         protocol: &str,
         to: String,
         network: &Network,
     ) -> Published {
-        let host = self.owner_nickname(port.ip(), network);
+        let owner = self.forwarder(at, network);
         Published {
-            address: port.ip(),
-            port: port.port(),
+            address: at.address(),
+            fixed_host: matches!(at, Place::Host(_)).then(|| at.to_string()),
+            port,
+            last_port: None,
             protocol: protocol.to_lowercase(),
             to,
             is_local: false,
             serving: None,
             out_of_rotation: Vec::new(),
-            host,
-            peer: self.owner_peer_name(port.ip(), network),
+            host: owner.map(|peer| network.nickname(peer)),
+            peer: owner.map(|peer| peer.to_string()),
         }
     }
 
     /// Returns the ports of `weft publish`, each with its entry.
     fn ingress(&self, network: &Network) -> impl Iterator<Item = (Published, &entries::Published)> {
-        self.config.ingress.iter().map(|((port, protocol), to)| {
-            let target = format!("{}:{}", to.name, to.port);
-            let mut line = self.published_port(*port, protocol.name(), target, network);
-            line.is_local = to.is_local;
+        self.config.published.iter().map(|(ports, to)| {
+            let protocol = ports.protocol.name();
+            let line = Published {
+                last_port: (ports.first < ports.last).then_some(ports.last),
+                is_local: to.is_local,
+                ..self.published_port(&ports.at, ports.first, protocol, ports.target(to), network)
+            };
             (line, to)
         })
     }
@@ -159,9 +250,10 @@ impl VipController {
         });
         let mut lines: Vec<Published> = lines.collect();
         for service in &self.config.kubernetes.services {
+            let at = Place::Vip(service.address);
             for (port, protocol) in &service.ports {
-                let port = SocketAddr::new(service.address, *port);
-                lines.push(self.published_port(port, protocol, service.name.clone(), network));
+                let to = service.name.clone();
+                lines.push(self.published_port(&at, *port, protocol, to, network));
             }
         }
         lines
@@ -195,34 +287,59 @@ impl VipController {
         for vip in self.config.addresses() {
             findings.push(self.owner_finding(vip, context.network));
         }
-        let served: BTreeSet<(IpAddr, &String)> = self
-            .config
-            .ingress
-            .iter()
-            .map(|((port, _), to)| (port.ip(), &to.name))
-            .collect();
-        for (vip, name) in served {
-            findings.extend(context.without_backend(vip, name).map(Finding::from));
+        for nickname in self.config.hosts() {
+            findings.push(self.fixed_owner_finding(nickname, context.network));
         }
-        for (vip, name) in self.local_only_services() {
+        let published = self.config.published.iter();
+        let served: BTreeSet<_> = published.map(|(ports, to)| (&ports.at, &to.name)).collect();
+        for (at, name) in served {
+            findings.extend(context.without_backend(at, name).map(Finding::from));
+        }
+        for (at, name) in self.local_only_services() {
             findings.extend(
-                self.owner_backend_problem(vip, name, context)
+                self.owner_backend_problem(at, name, context)
                     .map(Finding::from),
             );
         }
         findings
     }
 
-    /// Returns the VIPs that have a `--local` port, with the names of its backends.
-    fn local_only_services(&self) -> BTreeSet<(IpAddr, &String)> {
-        let local = self.config.ingress.iter().filter(|(_, to)| to.is_local);
-        local.map(|((port, _), to)| (port.ip(), &to.name)).collect()
+    /// Returns the places that have a `--local` port, with the names of its backends.
+    fn local_only_services(&self) -> BTreeSet<(&Place, &String)> {
+        let local = self.config.published.iter().filter(|(_, to)| to.is_local);
+        local.map(|(ports, to)| (&ports.at, &to.name)).collect()
+    }
+
+    /// Says whether a host that stands in for a VIP does its work.
+    fn fixed_owner_finding(&self, nickname: &str, network: &Network) -> Finding {
+        let place = Place::Host(nickname.to_owned());
+        if self.forwarder(&place, network).is_some() {
+            return Finding::passed("vip", format!("{nickname} forwards for containers"));
+        }
+        let code = Code::VipWithoutOwner;
+        let text = |reason: &str| format!("nothing is forwarded through {nickname}: {reason}");
+        let mut named = self.fixed.called(nickname);
+        let obstacle = named.find_map(|(_, one)| one.entry.obstacle.as_deref());
+        let on_that_host = "see `weft status` on that host";
+        match (self.find_host(nickname, network), obstacle) {
+            (Err(reason), _) => {
+                let remedy = "set up one host with that nickname, or remove what `weft publish` \
+                              and `weft egress` list for it";
+                Finding::error(code, nickname, text(&reason), remedy)
+            }
+            (Ok(_), Some(reason)) => {
+                Finding::error(code, nickname, text(&shown(reason)), on_that_host)
+            }
+            (Ok(_), None) => {
+                Finding::warning(code, nickname, text("it has not begun"), on_that_host)
+            }
+        }
     }
 
     /// Checks that the containers of this host can use their VIPs.
     pub(crate) fn host_findings(&self, context: &PlanContext<'_>) -> Vec<Finding> {
         let local = self.local_only_services().into_iter();
-        let hidden = local.filter_map(|(vip, name)| self.hidden_client_problem(vip, name, context));
+        let hidden = local.filter_map(|(at, name)| self.hidden_client_problem(at, name, context));
         let mut lines: Vec<Finding> = hidden
             .chain(self.routed_client_problems())
             .chain(self.denied_backend_problems(context))
@@ -257,7 +374,7 @@ impl VipController {
         let served_elsewhere = kernel.ingress.iter().filter(|(_, backends)| {
             !backends.is_empty() && !backends.iter().any(|backend| backend.is_local)
         });
-        let mut vips: BTreeSet<IpAddr> = served_elsewhere.map(|((port, _), _)| port.ip()).collect();
+        let mut vips: BTreeSet<IpAddr> = served_elsewhere.map(|(port, _)| port.address).collect();
         vips.retain(|vip| kernel.owned.contains_key(vip) && is_routed(vip));
         vips.into_iter().map(|vip| {
             let text = format!(
@@ -274,7 +391,12 @@ impl VipController {
     fn denied_backend_problems(&self, context: &PlanContext<'_>) -> Vec<Problem> {
         let mut problems = BTreeMap::new();
         for (port, backends) in &self.plan.kernel.ingress {
-            let vip = port.0.ip();
+            let vip = port.address;
+            let at = if vip.is_unspecified() {
+                Place::Host(self.settings.nickname.clone())
+            } else {
+                Place::Vip(vip)
+            };
             let Some(to) = self.config.ingress.get(port) else {
                 continue;
             };
@@ -286,18 +408,20 @@ impl VipController {
             };
             let name = &to.name;
             let text = format!(
-                "this host forwards no client of VIP {vip} to {name} on other hosts: it has no \
-                 SNAT address in their network, and their policies deny its bridge address"
+                "this host forwards no client of {} to {name} on other hosts: it has no SNAT \
+                 address in their network, and their policies deny its bridge address",
+                at.subject()
             );
             let remedy = format!(
                 "if the range is full, free an address; or admit {source} by an ipBlock, which \
                  also admits this host's programs; or publish with --local"
             );
-            let mut problem = Problem::warning(Code::VipWithoutBackend, vip, text, remedy);
-            if backends.is_empty() && self.plan.kernel.owned.contains_key(&vip) {
+            let mut problem = Problem::warning(Code::VipWithoutBackend, &at, text, remedy);
+            let is_owner = vip.is_unspecified() || self.plan.kernel.owned.contains_key(&vip);
+            if backends.is_empty() && is_owner {
                 problem.severity = Severity::Error;
             }
-            problems.insert((vip, name), problem);
+            problems.insert((at, name), problem);
         }
         problems.into_values().collect()
     }
@@ -305,11 +429,11 @@ impl VipController {
     /// Checks that the owner of a VIP with a `--local` port has a backend.
     fn owner_backend_problem(
         &self,
-        vip: IpAddr,
+        at: &Place,
         name: &str,
         context: &PlanContext<'_>,
     ) -> Option<Problem> {
-        let owner = self.advertisements.owner(vip, context.network)?;
+        let owner = self.forwarder(at, context.network)?;
         let has_backend = if owner == self.settings.me {
             context.containers.serving(name).next().is_some()
         } else {
@@ -319,17 +443,23 @@ impl VipController {
                 .any(|(peer, one)| peer == owner && one.is_backend())
         };
         // `without_backend` reports a name that has no backend on any host.
-        if !has_backend && context.count_backends(vip, name) > 0 {
+        if !has_backend && context.count_backends(at.address(), name) > 0 {
             let owner = context.network.nickname(owner);
             return Some(Problem::error(
                 Code::VipWithoutBackend,
-                vip,
+                at,
                 format!(
-                    "VIP {vip} has no backend: {name} is published with --local, and is not ready \
-                     on the owner, {owner}"
+                    "{} has no backend: {name} is published with --local, and is not ready on the \
+                     owner, {owner}",
+                    at.subject()
                 ),
-                "run the containers of all its --local ports on one host in the VIP's LAN, or \
-                 publish without --local",
+                match at {
+                    Place::Vip(_) => {
+                        "run the containers of all its --local ports on one host in the VIP's \
+                         LAN, or publish without --local"
+                    }
+                    Place::Host(_) => "run the container on that host, or publish without --local",
+                },
             ));
         }
         None
@@ -338,12 +468,13 @@ impl VipController {
     /// Checks that the backends of a `--local` port on this host would see their clients.
     fn hidden_client_problem(
         &self,
-        vip: IpAddr,
+        at: &Place,
         name: &str,
         context: &PlanContext<'_>,
     ) -> Option<Problem> {
-        // Without an elector, this host can never own the VIP.
-        if !self.electors.contains_key(&vip) {
+        let vip = at.address();
+        let is_elsewhere = matches!(at, Place::Host(host) if *host != self.settings.nickname);
+        if is_elsewhere || !self.forwards(vip) {
             return None;
         }
         let mut backends = context.containers.serving(name);
@@ -358,10 +489,10 @@ impl VipController {
             "Docker's containers see only the clients of an IPv4 VIP"
         };
         let text = format!(
-            "{name} on this host does not see the addresses of the clients of {vip}, despite \
+            "{name} on this host does not see the addresses of the clients of {at}, despite \
              --local"
         );
-        Some(Problem::warning(Code::VipHidesClient, vip, text, remedy))
+        Some(Problem::warning(Code::VipHidesClient, at, text, remedy))
     }
 
     /// Names the owner of a VIP, or says why it has none.
@@ -445,9 +576,9 @@ impl PlanContext<'_> {
         idle.collect()
     }
 
-    /// Reports that no container of this name can serve `vip`.
-    fn without_backend(&self, vip: IpAddr, name: &str) -> Option<Problem> {
-        if self.count_backends(vip, name) > 0 {
+    /// Reports that no container of this name can serve the clients of a place.
+    fn without_backend(&self, at: &Place, name: &str) -> Option<Problem> {
+        if self.count_backends(at.address(), name) > 0 {
             return None;
         }
         let lost: BTreeSet<String> = self
@@ -485,8 +616,8 @@ impl PlanContext<'_> {
         };
         Some(Problem::error(
             Code::VipWithoutBackend,
-            vip,
-            format!("VIP {vip} has no backend: {reason}"),
+            at,
+            format!("{} has no backend: {reason}", at.subject()),
             remedy,
         ))
     }

@@ -131,7 +131,7 @@ impl Host {
         };
         if let Some(router) = &self.router {
             status.policy_hash = router.desired.local.policy_hash;
-            status.vips = router.desired.local.rules.vips.closed.clone();
+            status.vips = router.desired.local.rules.vips.translated();
             status.nics = self.lan_nics();
         }
         if self.launch.fastpath && !has_vxlan {

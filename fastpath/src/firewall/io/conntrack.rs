@@ -128,7 +128,10 @@ impl ConntrackCleaner {
                 &error,
             )
         };
-        let host = if lacked_rules || stale.needs_host_addresses() {
+        let has_host_ports = vip_change
+            .as_ref()
+            .is_some_and(|(before, now)| before.has_host_ports() || now.has_host_ports());
+        let host = if lacked_rules || has_host_ports || stale.needs_host_addresses() {
             host_addresses().map_err(failed)?
         } else {
             BTreeSet::new()
@@ -139,7 +142,7 @@ impl ConntrackCleaner {
                 return true;
             }
             if let Some((before, now)) = &vip_change
-                && now.invalidates(before, flow)
+                && now.invalidates(before, flow, &host)
             {
                 return true;
             }

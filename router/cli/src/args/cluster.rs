@@ -127,11 +127,11 @@ pub(crate) enum PolicyCommand {
 
 #[derive(Debug, Group)]
 pub(crate) struct Publish {
-    /// VIP (an unused address in the hosts' LAN) and port, such as 192.0.2.50:443 or
-    /// [2001:db8::50]:53/udp. Omit to list published services
+    /// A host or a VIP (an unused address in the hosts' LAN), and a port or range, such as vps:25,
+    /// vps:5000-5010/udp or 192.0.2.50:443. Omit to list published services
     #[arg(value_name = "ADDRESS:PORT[/udp]")]
     pub at: Option<VipPort>,
-    /// Backend container name and port, such as web:8443, or web.shop:8443 in a namespace
+    /// Backend container name and first port, such as web:8443, or web.shop:8443 in a namespace
     #[arg(value_name = "NAME:PORT")]
     pub to: Option<NamedPort>,
     /// Use only the backends on the VIP's owner, which see the client's address

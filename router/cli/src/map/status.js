@@ -49,18 +49,21 @@ export const matches = (host, text) =>
 // The VIPs that a host owns, each with a description of its use.
 export function vips(name) {
   const isOwned = (vip) => vip.peer === name;
-  const published = status.published.filter(isOwned).map((vip) => [vip.address, serviceText(vip)]);
+  const label = (vip) => vip.fixed_host ?? vip.address;
+  const published = status.published.filter(isOwned).map((vip) => [label(vip), serviceText(vip)]);
   const egress = status.egress
     .filter(isOwned)
     .map((vip) => [vip.address, `${vip.name} as ${vip.address}`]);
   return [...published, ...egress];
 }
 
-function serviceText({ address, port, protocol, to, out_of_rotation: idle }) {
-  const host = address.includes(":") ? `[${address}]` : address;
+function serviceText(line) {
+  const { address, fixed_host, port, last_port, protocol, to, out_of_rotation: idle } = line;
+  const host = fixed_host ?? (address.includes(":") ? `[${address}]` : address);
+  const ports = last_port ? `${port}-${last_port}` : port;
   const suffix = protocol === "tcp" ? "" : `/${protocol}`;
   const note = idle.length ? `, ${count(idle.length, "backend")} out of rotation` : "";
-  return `${host}:${port}${suffix} → ${to}${note}`;
+  return `${host}:${ports}${suffix} → ${to}${note}`;
 }
 
 const vipRow = (name) => ["VIPs", vips(name).length && list(vips(name).map(([, words]) => words))];

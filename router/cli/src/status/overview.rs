@@ -1,7 +1,6 @@
 //! The default output of `weft status`: a health summary, problems with advice, and the peers.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 
 use anstyle::{AnsiColor, Style};
 use weft_api::{Datapath, IpamState, Peer, Status};
@@ -9,7 +8,6 @@ use weft_api::{Datapath, IpamState, Peer, Status};
 use super::health;
 use super::text::{NOTHING, notes, or_nothing, relay_notes, relays, rtt_column};
 use crate::table::{Table, printable, spaced};
-use crate::vip::port;
 
 /// A peer heard from within this many milliseconds is shown as last seen "now". The value must
 /// exceed the ten-second keepalive interval of idle connections.
@@ -316,7 +314,7 @@ fn published_lines(status: &Status) -> Vec<String> {
         };
         format!(
             "{} → {}{}, {}{idle}",
-            port(SocketAddr::new(line.address, line.port), &line.protocol),
+            line.ports(),
             line.to,
             crate::vip::local_mark(line.is_local),
             vip_owner(line.host.as_deref())

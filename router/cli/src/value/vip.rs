@@ -1,13 +1,14 @@
 //! The arguments of `weft publish` and `weft egress`.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::num::NonZero;
 use std::str::FromStr;
 
 use weft_api::{DNS_DOMAIN, parse_full_name};
 use weft_fastpath::nat::Protocol;
 
-use weft_router::config::ConfigError;
+use weft_router::config::{ConfigError, Nickname};
+use weft_router::vip::ports::{Place, Ports};
 
 /// An address that can be a virtual IP (VIP): unicast, and neither loopback nor link-local.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,31 +43,58 @@ impl FromStr for VipAddress {
     }
 }
 
-/// A VIP with a port and protocol.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct VipPort(pub(crate) SocketAddr, pub(crate) Protocol);
+/// Parses the address of a VIP or of a host, or a host's nickname.
+fn place(text: &str) -> Option<Result<Place, ConfigError>> {
+    if let Ok(address) = text.parse() {
+        return Some(VipAddress::checked(address).map(|VipAddress(address)| Place::Vip(address)));
+    }
+    // No host is named like a mistyped address.
+    let is_numeric = text.contains('.') && text.chars().all(|c| c.is_ascii_digit() || c == '.');
+    let is_name = !is_numeric && !text.contains([':', '/']) && text.parse::<Nickname>().is_ok();
+    is_name.then(|| Ok(Place::Host(text.to_owned())))
+}
+
+/// Parses `PORT` or `FIRST-LAST`, and returns the first port and the last, if there is one.
+fn numbers(text: &str) -> Option<(u16, Option<u16>)> {
+    let number = |text: &str| text.parse().ok().map(NonZero::get);
+    let Some((first, last)) = text.split_once('-') else {
+        return Some((number(text)?, None));
+    };
+    let [first, last] = [number(first)?, number(last)?];
+    (first <= last).then_some((first, Some(last)))
+}
+
+/// A VIP or a host, with a port or a range of ports, and a protocol.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct VipPort(pub(crate) Ports);
 
 impl FromStr for VipPort {
     type Err = ConfigError;
 
     fn from_str(text: &str) -> Result<Self, ConfigError> {
+        let malformed = || {
+            ConfigError(
+                "expected a host or an IP address, and a port or an ascending range, such as \
+                 vps:25, 192.0.2.50:443 or [2001:db8::50]:5000-5010/udp"
+                    .to_owned(),
+            )
+        };
         let (socket, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
         let protocol = Protocol::ALL
             .into_iter()
             .find(|known| known.name().eq_ignore_ascii_case(protocol));
-        let socket = socket
-            .parse::<SocketAddr>()
-            .ok()
-            .filter(|socket| socket.port() != 0);
-        let malformed = || {
-            ConfigError(
-                "expected an IP address and port, such as 192.0.2.50:443 or [2001:db8::50]:53/udp"
-                    .to_owned(),
-            )
-        };
-        let (socket, protocol) = socket.zip(protocol).ok_or_else(malformed)?;
-        let VipAddress(address) = VipAddress::checked(socket.ip())?;
-        Ok(Self(SocketAddr::new(address, socket.port()), protocol))
+        let (at, ports) = socket.rsplit_once(':').ok_or_else(malformed)?;
+        let (first, last) = numbers(ports).ok_or_else(malformed)?;
+        let in_brackets = at.strip_prefix('[').and_then(|at| at.strip_suffix(']'));
+        if in_brackets.is_some() != at.contains(':') {
+            return Err(malformed());
+        }
+        Ok(Self(Ports {
+            at: place(in_brackets.unwrap_or(at)).ok_or_else(malformed)??,
+            protocol: protocol.ok_or_else(malformed)?,
+            first,
+            last: last.unwrap_or(first),
+        }))
     }
 }
 
@@ -91,9 +119,9 @@ impl FromStr for FullName {
     }
 }
 
-/// A container name with a port.
+/// A container name with a port, or with the first and the last of a range.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct NamedPort(pub(crate) String, pub(crate) u16);
+pub(crate) struct NamedPort(pub(crate) String, pub(crate) u16, pub(crate) Option<u16>);
 
 impl FromStr for NamedPort {
     type Err = ConfigError;
@@ -107,8 +135,8 @@ impl FromStr for NamedPort {
             )
         };
         let (name, port) = text.rsplit_once(':').ok_or_else(malformed)?;
-        let port: NonZero<u16> = port.parse().map_err(|_| malformed())?;
-        Ok(Self(name.parse::<FullName>()?.0, port.get()))
+        let (first, last) = numbers(port).ok_or_else(malformed)?;
+        Ok(Self(name.parse::<FullName>()?.0, first, last))
     }
 }
 
@@ -119,10 +147,24 @@ mod tests {
     #[test]
     fn a_vip_port_needs_a_valid_vip_and_takes_an_optional_protocol() {
         assert_eq!(
-            "[2001:db8::50]:53/UDP".parse::<VipPort>().unwrap().1,
+            "[2001:db8::50]:53/UDP"
+                .parse::<VipPort>()
+                .unwrap()
+                .0
+                .protocol,
             Protocol::Udp
         );
+        for text in ["vps:25", "vps.example:1-65535/udp", "[2001:db8::50]:80-81"] {
+            assert_eq!(text.parse::<VipPort>().unwrap().0.to_string(), text);
+        }
         for wrong in [
+            "vps:81-80",
+            "vps:80-",
+            "vps:80-65536",
+            ":80",
+            "[vps]:80",
+            "192.0.2.500:80",
+            "2001:db8::50:80",
             "443",
             "192.0.2.50",
             "192.0.2.50:0",
@@ -142,7 +184,7 @@ mod tests {
     fn container_names_are_normalised_as_in_dns() {
         assert_eq!(
             "Web.shop.weft.internal:80".parse::<NamedPort>().unwrap(),
-            NamedPort("web.shop".to_owned(), 80)
+            NamedPort("web.shop".to_owned(), 80, None)
         );
         for wrong in ["web", "web:0", "10.32.0.5:80", "web:53/udp", ":80"] {
             assert!(wrong.parse::<NamedPort>().is_err(), "{wrong}");

@@ -21,6 +21,7 @@ use crate::containers::entries::Naming;
 use crate::peers::datapath::{Fastpath, Plaintext};
 use crate::policy::host_ports::Publisher;
 use crate::vip::election::CandidateState;
+use crate::vip::ports::{Place, Ports};
 
 const ROUTER: &str = include_str!("../../../../tests/golden/0.1/entries/router.txt");
 const REGISTRATION: &str = include_str!("../../../../tests/golden/0.1/entries/registration.txt");
@@ -31,8 +32,10 @@ const LINKS: &str = include_str!("../../../../tests/golden/0.1/entries/links.txt
 const ROUTE_CHOICE: &str = include_str!("../../../../tests/golden/0.1/entries/route-choice.txt");
 const MULTICAST: &str = include_str!("../../../../tests/golden/0.1/entries/multicast.txt");
 const SNAT: &str = include_str!("../../../../tests/golden/0.1/entries/snat.txt");
+const PORTS: &str = include_str!("../../../../tests/golden/0.3/entries/ports.txt");
 /// Every golden file with entries.
-const FILES: [&str; 11] = [
+const FILES: &[&str] = &[
+    PORTS,
     ROUTER,
     HOST_PORTS,
     REGISTRATION,
@@ -456,6 +459,36 @@ fn a_local_port_keeps_its_meaning() {
 }
 
 #[test]
+fn ranges_and_the_ports_of_a_host_keep_their_meaning() {
+    let mut golden = Golden::parse(PORTS);
+    let to = PublishedPorts(Published {
+        name: "web".into(),
+        port: 80,
+        is_local: false,
+    });
+    let of_host = Ports {
+        at: Place::Host("vps".into()),
+        protocol: Protocol::Udp,
+        first: 25,
+        last: 30,
+    };
+    let of_vip = Ports {
+        at: Place::Vip(parse("192.0.2.50")),
+        ..of_host
+    };
+    golden.entry("ports-of-host", &of_host, &to);
+    golden.entry("ports-of-vip", &of_vip, &to);
+    golden.entry("port-inquiry", &(7, of_host), &PortInquiry);
+    let forwarder = Forwarder {
+        obstacle: Some("a".into()),
+        snat_addresses: [parse("10.32.0.9")].into(),
+        answers: [(7, "b".into())].into(),
+    };
+    golden.entry("forwarder", &(), &forwarder);
+    golden.finish();
+}
+
+#[test]
 fn the_snat_address_of_a_candidate_keeps_its_meaning() {
     let mut golden = Golden::parse(SNAT);
     golden.entry(
@@ -518,7 +551,7 @@ fn the_entries_of_subnet_routes_keep_their_meaning() {
 
 #[test]
 fn every_kind_has_a_golden_entry() {
-    let files = FILES.map(Golden::parse);
+    let files = Vec::from_iter(FILES.iter().copied().map(Golden::parse));
     let pinned: BTreeSet<u16> = files
         .iter()
         .flat_map(Golden::entries)
@@ -558,7 +591,7 @@ fn host_ports_keep_their_meaning() {
 
 #[test]
 fn no_kind_reads_a_value_above_its_size_limit() {
-    let files = FILES.map(Golden::parse);
+    let files = Vec::from_iter(FILES.iter().copied().map(Golden::parse));
     for entry in files.iter().flat_map(Golden::entries) {
         let is_large = entry.kind == AppliedPolicy::KIND || entry.kind == 0xff03;
         let padding =

@@ -203,6 +203,7 @@ fn peer(
             .map(|(peer, _)| peer.to_string())
             .collect(),
         gateway: record.gateway.is_some(),
+        underlay_addresses: underlay_addresses(record),
         datapath,
         reason,
         mtu,
@@ -341,4 +342,9 @@ fn milliseconds(time: Duration) -> u64 {
 
 pub(crate) fn microseconds(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
+}
+
+/// Returns the addresses at which other hosts may reach the host of a record.
+pub(crate) fn underlay_addresses(record: &Record) -> Vec<IpAddr> {
+    record.contacts().iter().map(|socket| socket.ip()).collect()
 }

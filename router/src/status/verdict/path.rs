@@ -25,6 +25,8 @@ use super::hosts::{Host, Hosts, Place};
 use super::{PAIR_LIMIT, check_count, destination};
 use crate::policy::Outcome;
 use crate::status::Overview;
+use crate::vip::entries::Published;
+use crate::vip::{VipController, ports};
 
 const DNS_PORT: u16 = 53;
 /// The default of the API server's `--service-node-port-range`.
@@ -58,10 +60,20 @@ impl<'a> Tracer<'a> {
         let to = self.hosts.locate(dialled.server, from);
         self.check_is_known(dialled, to)?;
 
-        if let Some(port) = host_port(dialled)
-            && self.overview.vips.is_vip(dialled.server)
-        {
-            return self.through_vip(dialled, port, from);
+        let vips = self.overview.vips;
+        if let Some(port) = host_port(dialled) {
+            if vips.is_vip(dialled.server) {
+                let published = vips.published_at(ports::Place::Vip(dialled.server), port);
+                return self.through_vip(dialled, published.as_ref(), from, None);
+            }
+            if let Place::Host(host) = to
+                && !dialled.server.is_loopback()
+                && dialled.server != DNS_ADDRESS
+                && let at = ports::Place::Host(host.record.nickname.clone())
+                && let Some(published) = vips.published_at(at, port)
+            {
+                return self.through_vip(dialled, Some(&published), from, Some(host.name()));
+            }
         }
         if let Some(denied) = resolved.between_networks(dialled) {
             return Ok(vec![denied]);
@@ -285,12 +297,14 @@ impl<'a> Tracer<'a> {
         id.is_some_and(|id| id.starts_with("docker-"))
     }
 
-    /// Follows a connection to each backend of a VIP.
+    /// Follows a connection to each backend of a VIP, or of the `fixed` owner that stands in for
+    /// one.
     fn through_vip(
         &self,
         dialled: Connection,
-        port: HostPort,
+        published: Option<&Published>,
         from: Place<'_>,
+        fixed: Option<PeerName>,
     ) -> Result<Vec<Outcome>, ApiError> {
         let Overview {
             vips,
@@ -298,26 +312,26 @@ impl<'a> Tracer<'a> {
             names,
             ..
         } = self.overview;
-        let owner = vips.owner(dialled.server, network);
+        let owner = fixed.or_else(|| vips.owner(dialled.server, network));
         // A client with the VIP's own address is the host that owns the VIP.
         let from = match owner.and_then(|owner| self.hosts.get(owner)) {
             Some(host) if dialled.client == dialled.server => Place::Host(host),
             _ => from,
         };
 
-        let published = (SocketAddr::new(dialled.server, port.port), port.protocol);
+        let backends_on =
+            |host, to| VipController::backends_on(host, dialled.server, to, names, network);
         // Every host that could own the VIP translates the connections of its own clients.
         let could_own = |host: PeerName| {
-            let has_backend = vips
-                .backends_on(host, published, names, network)
-                .is_some_and(|all| !all.is_empty());
-            vips.is_candidate(dialled.server, host) && (has_backend || !vips.is_local(published))
+            let leaves_it =
+                published.is_some_and(|to| to.is_local && backends_on(host, to).is_empty());
+            fixed == Some(host) || (vips.is_candidate(dialled.server, host) && !leaves_it)
         };
         let own = from.host().filter(|host| could_own(host.name()));
         let Some(host) = own.or_else(|| self.hosts.get(owner?)) else {
             return Ok(vec![dropped(dialled, "the VIP has no owner")]);
         };
-        let Some(backends) = vips.backends_on(host.name(), published, names, network) else {
+        let Some(backends) = published.map(|to| backends_on(host.name(), to)) else {
             let why = "nothing is published at this port of the VIP";
             return Ok(vec![dropped(dialled, why)]);
         };

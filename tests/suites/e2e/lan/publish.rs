@@ -284,12 +284,11 @@ fn an_unusable_vip_is_refused_with_the_reason() -> Result<()> {
                     .to_owned(),
             )
         };
+        let second = "addr add 10.99.1.60/24 dev eth1";
+        site.hosts[1].netns().ip(second)?;
         for (address, reason) in [
             (site.outside.address().to_string(), mac(&site.outside)?),
-            (
-                site.hosts[1].addresses()[1].to_string(),
-                mac(&site.hosts[1])?,
-            ),
+            ("10.99.1.60".to_owned(), "an address of host2".to_owned()),
             (
                 "10.99.1.255".to_owned(),
                 "network or broadcast address".to_owned(),

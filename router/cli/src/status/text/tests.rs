@@ -76,6 +76,7 @@ pub(crate) fn status() -> Status {
         sent_bytes: None,
         received_bytes: None,
         last_contact_ms: None,
+        underlay_addresses: Vec::new(),
     };
     let far = Peer {
         role: Role::Admin,
@@ -101,6 +102,7 @@ pub(crate) fn status() -> Status {
         peer: ThisPeer {
             bridge_addresses: Vec::new(),
             snat_addresses: Vec::new(),
+            underlay_addresses: Vec::new(),
             name: "8c1f0a3be27d9954".to_owned(),
             nickname: "host1".to_owned(),
             role: Role::Admin,

@@ -94,8 +94,7 @@ pub(super) async fn apply(
     if wrote_tables {
         tables::grant_permits(fastpath, desired, status);
         if status.check(Component::Policies).is_ok() {
-            // `closed` lists every VIP that this host could own. Their rules are now written.
-            status.vips.clone_from(&desired.local.rules.vips.closed);
+            status.vips = desired.local.rules.vips.translated();
         }
     }
 
@@ -289,6 +288,7 @@ async fn write_vips(fastpath: &mut Fastpath, desired: &DesiredKernel, status: &m
         Ok(nics) => nics.clone(),
         Err(_) => fastpath.vips.nics().await.ok(),
     };
+    status.bound_ports = weft_fastpath::bound_ports(&desired.local.rules.vips.probes);
     status.problems.set(Component::VipAddresses, result.err());
     let result = fastpath
         .subnets

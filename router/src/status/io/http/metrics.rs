@@ -353,7 +353,8 @@ fn vips(status: &Status) -> Vec<Sample> {
         .iter()
         .map(|line| (line.address, &line.peer));
     let egress = status.egress.iter().map(|line| (line.address, &line.peer));
-    let owners: BTreeMap<_, _> = published.chain(egress).collect();
+    let all = published.chain(egress);
+    let owners: BTreeMap<_, _> = all.filter(|(vip, _)| !vip.is_unspecified()).collect();
     let is_ours = |owner: &Option<String>| owner.as_ref() == Some(&status.peer.name);
     owners
         .into_iter()
@@ -363,8 +364,9 @@ fn vips(status: &Status) -> Vec<Sample> {
 
 fn backends(snapshot: &Metrics) -> Vec<Sample> {
     let sample = |(line, count): &(Published, usize)| {
+        let host = line.fixed_host.clone();
         let names = [
-            ("vip", line.address.to_string()),
+            ("vip", host.unwrap_or_else(|| line.address.to_string())),
             ("port", line.port.to_string()),
             ("protocol", line.protocol.clone()),
             ("to", line.to.clone()),
