@@ -224,6 +224,7 @@ pub const ANNOUNCER_LABELS: u16 = 96;
 numbers! {
     /// The other conntrack labels.
     LABELS: Label;
+    BY_EGRESS_HOST = Label(120), "It came from a client of a container's egress host";
     FORWARDED = Label(121), "A VIP rule has sent the connection to a backend on another host";
     FROM_GUEST = Label(122), "The connection goes from a guest of this host to a remote subnet";
     FROM_OVERLAY = Label(123), "It came from another host, through the overlay";

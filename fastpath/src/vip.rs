@@ -16,8 +16,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use ipnet::IpNet;
-use weft_nftables::Flow;
-use weft_policy::DNS_ADDRESS;
+use weft_nftables::{Flow, IpVersion, Set};
+use weft_policy::{Block, DNS_ADDRESS, ranges};
 
 use crate::MacAddr;
 use crate::nat::Protocol;
@@ -27,6 +27,10 @@ pub(crate) mod egress;
 pub mod frames;
 pub(crate) mod ingress;
 pub(crate) mod io;
+mod through_host;
+
+/// The link-local IPv4 addresses (RFC 3927), at which clouds have their metadata services.
+pub const LINK_LOCAL: IpNet = IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(169, 254, 0, 0)), 16);
 
 /// The desired VIP state of this host. The default has no VIPs.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -52,8 +56,14 @@ pub struct DesiredVips {
     /// The published ports that this host does not translate, so that its new connections go to the
     /// VIP's owner.
     pub via_owner: BTreeSet<Frontend>,
-    /// The egress configuration of each VIP.
-    pub egress: BTreeMap<IpAddr, Egress>,
+    /// The egress configuration of each VIP, and of each host that stands in for one.
+    pub egress: BTreeMap<Source, Egress>,
+    /// The backends on other hosts whose replies return through this host, because it is their
+    /// egress. They see their clients' addresses.
+    pub transparent: BTreeSet<IpAddr>,
+    /// The networks of the clients that need SNAT all the same, because those backends have other
+    /// routes to them.
+    pub opaque: BTreeSet<IpNet>,
     /// The bridges of other programs on which our containers have ports.
     pub other_bridges: BTreeSet<String>,
     /// The interfaces that must forward IPv6.
@@ -106,6 +116,24 @@ pub struct Backend {
     pub needs_router: bool,
 }
 
+/// What the external traffic of some containers has as its source.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Source {
+    /// The VIP, or the unspecified address of an IP version.
+    pub address: IpAddr,
+    /// For the latter, the nickname of the host whose own address is meant.
+    pub host: Option<String>,
+}
+
+impl From<IpAddr> for Source {
+    fn from(address: IpAddr) -> Self {
+        Self {
+            address,
+            host: None,
+        }
+    }
+}
+
 /// The egress configuration of one VIP: which containers have their external traffic SNATed to it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Egress {
@@ -117,6 +145,10 @@ pub struct Egress {
     pub clients: BTreeMap<IpAddr, IpAddr>,
     /// The owner of the VIP.
     pub owner: VipOwner,
+    /// The MAC address of the owner's bridge, if that is another host which stands in for a VIP.
+    pub owner_mac: Option<MacAddr>,
+    /// The external networks that the containers reach as if they had no egress.
+    pub direct: BTreeSet<IpNet>,
 }
 
 /// The host that owns a VIP.
@@ -189,6 +221,12 @@ impl DesiredVips {
         self.closed.iter().copied().chain(frontends).collect()
     }
 
+    /// Whether containers of this host may answer clients through another host, their egress.
+    pub fn has_remote_egress_host(&self) -> bool {
+        let mut all = self.egress.iter();
+        all.any(|(source, egress)| source.host.is_some() && egress.owner != VipOwner::Here)
+    }
+
     /// Whether a port is published on the host's own addresses.
     pub(crate) fn has_host_ports(&self) -> bool {
         let mut frontends = self.ingress.keys();
@@ -203,6 +241,7 @@ impl DesiredVips {
 
     fn without_containers(&self) -> Self {
         let mut rest = self.clone();
+        rest.transparent.clear();
         for backends in rest.ingress.values_mut() {
             backends.clear();
         }
@@ -219,6 +258,7 @@ impl DesiredVips {
             .iter()
             .filter(|(frontend, _)| frontend.protocol != Protocol::Tcp);
         self.egress != before.egress
+            || self.transparent != before.transparent
             || self.ingress.keys().ne(before.ingress.keys())
             || not_tcp.any(|(port, backends)| before.ingress.get(port) != Some(backends))
     }
@@ -236,6 +276,11 @@ impl DesiredVips {
         }
         let is_tcp = flow.protocol == Protocol::Tcp as u8;
         if let Some((frontend, backends)) = self.ingress_of(flow, host) {
+            // The replies of a backend that has lost its egress no longer come this way.
+            let server = flow.server.ip();
+            if before.transparent.contains(&server) && !self.transparent.contains(&server) {
+                return true;
+            }
             // An established TCP connection may continue to a backend that is temporarily out of
             // rotation.
             let offset = flow.destination.port() - frontend.first;
@@ -278,14 +323,25 @@ impl DesiredVips {
     }
 
     /// Returns the egress VIP of a connection, and whether this host owns it.
-    fn egress_of(&self, client: IpAddr, flow: &Flow) -> Option<(IpAddr, bool)> {
-        let (address, egress) = self
+    fn egress_of(&self, client: IpAddr, flow: &Flow) -> Option<(&Source, bool)> {
+        let (source, egress) = self
             .egress
             .iter()
             .find(|(_, egress)| egress.clients.contains_key(&client))?;
-        let is_external = !egress.range.contains(&flow.destination.ip());
-        is_external.then_some((*address, egress.owner == VipOwner::Here))
+        let mut exempt = egress.direct.iter().chain([&egress.range]);
+        let is_external = !exempt.any(|network| network.contains(&flow.destination.ip()));
+        is_external.then_some((source, egress.owner == VipOwner::Here))
     }
+}
+
+/// Returns the set of those `networks` that have this IP version.
+fn network_set(ip: IpVersion, networks: &BTreeSet<IpNet>) -> Set {
+    let block = |net: &IpNet| Block {
+        net: *net,
+        except: Vec::new(),
+    };
+    let blocks = Vec::from_iter(networks.iter().map(block));
+    Set::ranges(ip.key(), &ranges(blocks.iter(), ip == IpVersion::V4))
 }
 
 /// Returns the unspecified address of the IP version of `like`.

@@ -15,7 +15,7 @@ use crate::containers::entries::Reservation;
 use crate::peers::network::Network;
 use crate::policy::entries::AppliedPolicy;
 use crate::routes::entries::{RouteApproval, RouteWithdrawal};
-use crate::vip::entries::Egress;
+use crate::vip::entries::{Egress, HostEgress};
 use crate::vip::ports::Ports;
 pub(crate) use kinds::unreadable_cluster_entries;
 
@@ -40,6 +40,8 @@ pub fn name(entry: &ClusterEntry) -> String {
             name.escape_debug(),
             if is_ipv6 { "ipv6" } else { "ipv4" }
         )
+    } else if let Some(name) = entry.id::<HostEgress>() {
+        format!("egress/{}/host", name.escape_debug())
     } else if let Some((peer, (address, length))) = entry.id::<RouteApproval>() {
         format!("route/{address}/{length}/{peer}")
     } else if let Some((peer, (address, length))) = entry.id::<RouteWithdrawal>() {

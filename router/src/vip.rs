@@ -21,6 +21,7 @@ mod desired;
 pub mod election;
 pub mod entries;
 mod fixed;
+mod host_egress;
 mod hosts;
 mod lookup;
 pub mod ports;
@@ -35,7 +36,7 @@ use ipnet::{IpNet, Ipv4Net};
 use weft_api::Vips;
 use weft_fastpath::vip::frames::AddressClaim;
 use weft_fastpath::vip::{LanNic, Nics};
-use weft_fastpath::{Listener, MacAddr};
+use weft_fastpath::{Listener, MacAddr, SecondaryInterfaces};
 use weft_gossip::{Mesh, PeerName, Timers};
 
 use crate::config::Settings;
@@ -121,6 +122,8 @@ pub(crate) struct VipController {
     port_inquiries: PortInquiries,
     /// The first port that a socket has, for each inquiry about this host's ports.
     bound_ports: BTreeMap<u64, Option<u16>>,
+    /// The subnets that any host announces.
+    routed_subnets: BTreeSet<IpNet>,
     advertisements: Advertisements,
     fixed: FixedOwners,
     hosts: RemoteHosts,
@@ -159,6 +162,7 @@ impl VipController {
             inquiries: BTreeMap::new(),
             port_inquiries: PortInquiries::default(),
             bound_ports: BTreeMap::new(),
+            routed_subnets: BTreeSet::new(),
             fixed: FixedOwners::default(),
             advertisements: Advertisements::default(),
             hosts: RemoteHosts::default(),
@@ -279,7 +283,7 @@ impl VipController {
             .electors
             .keys()
             .any(|address| self.config.has(*address));
-        is_candidate || self.is_fixed_owner() || !self.config.egress_users(containers).is_empty()
+        is_candidate || self.is_fixed_owner() || self.config.has_egress_users(containers)
     }
 
     /// Returns the published ports of this host, and of the VIPs on its LANs.
@@ -310,12 +314,11 @@ impl VipController {
         self.outdated.plan |= self.plan.depends_on_policies;
     }
 
-    /// Whether a container has an egress VIP.
+    /// Whether a container has an egress VIP or an egress host.
     pub(crate) fn has_egress_for(&self, container: &Attachment) -> bool {
-        self.config
-            .egress
-            .iter()
-            .any(|(name, _)| container.names.contains(name))
+        let of_vips = self.config.egress.iter().map(|(name, _)| name);
+        let mut names = of_vips.chain(self.config.host_egress.keys());
+        names.any(|name| container.names.contains(name))
     }
 
     /// Handles an ARP or NDP packet that claims an address, received on the NIC with this ifindex.
@@ -362,6 +365,7 @@ impl VipController {
     pub(crate) fn advance(
         &mut self,
         containers: &Containers,
+        others: &SecondaryInterfaces,
         mesh: &mut Mesh,
         now: Instant,
     ) -> bool {
@@ -376,6 +380,7 @@ impl VipController {
         let mut elections = std::mem::take(&mut self.outdated.elections);
         if is_everything {
             self.publish_requests(containers, mesh, now);
+            self.publish_host_egress_users(containers, others, mesh, now);
             self.publish_fixed(containers, mesh, now);
             self.fixed.read(self.settings.me, mesh, &mut self.outdated);
             elections.extend(self.config.addresses().chain(self.inquired()));
@@ -554,7 +559,10 @@ impl VipController {
     /// Whether any VIP or inquiry exists, in which case the reconciler must read the host's NICs.
     fn is_watched(&self) -> bool {
         let mut addresses = self.config.addresses().chain(self.inquired());
-        addresses.next().is_some() || self.is_fixed_owner() || !self.fixed.probes().is_empty()
+        addresses.next().is_some()
+            || self.is_fixed_owner()
+            || !self.config.host_egress.is_empty()
+            || !self.fixed.probes().is_empty()
     }
 
     /// The addresses that any router wants probed for conflicts.

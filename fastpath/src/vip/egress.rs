@@ -42,7 +42,7 @@ use weft_nftables::{
 };
 
 use super::ingress::name_for;
-use super::{DesiredVips, Egress};
+use super::{DesiredVips, Egress, VipOwner, network_set, through_host};
 use crate::names::{BridgeName, GROUP, stable_hash, table_name};
 use crate::pipeline::{self, MarkExt as _, marks_of};
 
@@ -61,17 +61,19 @@ pub(crate) fn table_id(bridge: &BridgeName) -> TableId {
 }
 
 /// Assigns a mark to each egress VIP. The mark is a hash of the VIP, so it is stable when other
-/// VIPs change.
+/// VIPs change. A host that stands in for a VIP has the unspecified address.
 pub(crate) fn marked<'a>(
     vips: &'a DesiredVips,
     bridge: &BridgeName,
 ) -> BTreeMap<u32, (IpAddr, &'a Egress)> {
     let mut marked = BTreeMap::new();
-    for (address, egress) in &vips.egress {
-        let first = u32::from(stable_hash(&octets(*address)));
+    for (source, egress) in &vips.egress {
+        let mut name = octets(source.address);
+        name.extend(source.host.iter().flat_map(|host| host.bytes()));
+        let first = u32::from(stable_hash(&name));
         let mut marks = (first..=first + NUMBER).map(|number| marks_of(bridge) | number & NUMBER);
         if let Some(mark) = marks.find(|mark| !marked.contains_key(mark)) {
-            marked.insert(mark, (*address, egress));
+            marked.insert(mark, (source.address, egress));
         }
     }
     marked
@@ -90,27 +92,43 @@ pub(crate) fn plan(
 
 fn table(vips: &DesiredVips, bridge: &BridgeName) -> Table {
     let mut table = Table::default();
-    let mut prerouting = not_outward();
+    let mut replies = Vec::new();
+    let mut outward = Vec::new();
     let mut postrouting = Vec::new();
+    let mut unmark = Vec::new();
     for (mark, (address, egress)) in marked(vips, bridge) {
         let ip = IpVersion::of(address);
-        let set = name_for("as", address);
-        prerouting.push(
-            Rule::new("to an external network")
-                .nfproto(ip)
-                .ip_saddr_in(ip, &set)
-                .ip_daddr_not(egress.range)
-                .mark_set(mark)
-                .build(),
-        );
+        let mut set = name_for("as", address);
+        if address.is_unspecified() {
+            set = format!("through-{mark:x}");
+            if egress.owner == VipOwner::Here {
+                unmark.extend(through_host::refusals(&mut table, mark, ip));
+            } else {
+                replies.extend(through_host::replies(mark, egress, &set));
+            }
+        }
+        let mut external = Rule::new("to an external network")
+            .nfproto(ip)
+            .ip_saddr_in(ip, &set)
+            .ip_daddr_not(egress.range);
+        if !egress.direct.is_empty() {
+            let direct = format!("direct-{mark:x}");
+            external = external.ip_daddr_not_in(ip, &direct);
+            table.add_set(direct, network_set(ip, &egress.direct));
+        }
+        outward.push(external.mark_set(mark).build());
         postrouting.extend(translations(mark, address, egress));
         let clients = egress.clients.keys().copied().map(Element::Address);
         table.add_set(set, Set::new(ip.key(), clients.collect()));
     }
-    let unmark = Rule::new("clear the mark after routing")
-        .mark_prefix(marks_of(bridge))
-        .mark_set(0)
-        .build();
+    let mut prerouting = not_outward(replies);
+    prerouting.extend(outward);
+    unmark.push(
+        Rule::new("clear the mark after routing")
+            .mark_prefix(marks_of(bridge))
+            .mark_set(0)
+            .build(),
+    );
 
     table.add_chain("prerouting", pipeline::EGRESS_MARK.with(prerouting));
     table.add_chain(
@@ -118,7 +136,7 @@ fn table(vips: &DesiredVips, bridge: &BridgeName) -> Table {
         pipeline::EGRESS_REDIRECTS.with(suppress_redirects()),
     );
     table.add_chain("postrouting", pipeline::EGRESS_SNAT.with(postrouting));
-    table.add_chain("unmark", pipeline::EGRESS_UNMARK.with(vec![unmark]));
+    table.add_chain("unmark", pipeline::EGRESS_UNMARK.with(unmark));
     table.add_set(BRIDGES, Set::interfaces(&vips.other_bridges));
     table
 }
@@ -139,14 +157,17 @@ pub(crate) fn icmp_redirect(ip: IpVersion) -> RuleBuilder {
     }
 }
 
-/// Returns the rules that exempt packets from VIP egress.
-fn not_outward() -> Vec<Rule> {
-    vec![
+/// Returns the rules that exempt packets from VIP egress, but for the marks that `replies` set.
+fn not_outward(replies: Vec<Rule>) -> Vec<Rule> {
+    let mut rules = vec![
         // Any machine in the LAN can send with a container's address.
         Rule::new("not from a container")
             .iifgroup_not(GROUP)
             .iifname_not_in(BRIDGES)
             .accept(),
+    ];
+    rules.extend(replies);
+    rules.extend([
         Rule::new("reply").ct_reply().accept(),
         Rule::new("to a service or a published port")
             .ct_status(status::DNAT)
@@ -154,19 +175,23 @@ fn not_outward() -> Vec<Rule> {
         Rule::new("local, broadcast or multicast")
             .fib_daddr_not_unicast()
             .accept(),
-    ]
+    ]);
+    rules
 }
 
 fn translations(mark: u32, address: IpAddr, egress: &Egress) -> Vec<Rule> {
     let ip = IpVersion::of(address);
-    let mut rules = vec![
-        Rule::new("SNAT to the VIP")
-            .mark(mark)
-            .nfproto(ip)
-            .oifgroup_not(GROUP)
-            .oifname_not_in(BRIDGES)
-            .snat_to(address),
-    ];
+    let mut rules = Vec::new();
+    if !address.is_unspecified() {
+        rules.push(
+            Rule::new("SNAT to the VIP")
+                .mark(mark)
+                .nfproto(ip)
+                .oifgroup_not(GROUP)
+                .oifname_not_in(BRIDGES)
+                .snat_to(address),
+        );
+    }
     // The owner could not reply to an address on another bridge of this host.
     for (source, own) in egress.clients.iter().filter(|(source, own)| source != own) {
         rules.push(

@@ -27,7 +27,8 @@
 //! }
 //! ```
 //!
-//! A client keeps its source address only if the backend's replies return through this host anyway.
+//! A client keeps its source address only if the backend's replies return through this host anyway,
+//! as do those of a remote backend that has this host as its egress (`vip/through_host.rs`).
 //! Otherwise the connection gets a label and is translated. Other hosts exempt the SNAT address
 //! from their backends' policies, because this host has evaluated those for the real client.
 //!
@@ -53,7 +54,7 @@ use weft_nftables::{
 use weft_policy::DNS_ADDRESS;
 use weft_problem::DropReason;
 
-use super::{Backend, DesiredVips, Frontend, dispatch};
+use super::{Backend, DesiredVips, Frontend, dispatch, network_set};
 use crate::MacAddr;
 use crate::names::{BridgeName, GROUP, table_name};
 use crate::nat::{LOOPBACK, Protocol};
@@ -119,7 +120,8 @@ fn persistent(vips: &DesiredVips, bridge: &BridgeName) -> Table {
             .snat_random_to(*address)
     });
     let hairpin = to_bridge("masquerade so that replies return here").ct_label(HAIRPIN);
-    let postrouting = snat.chain([hairpin.masquerade()]).collect();
+    let mut postrouting = keep_sources(&mut table, vips, bridge);
+    postrouting.extend(snat.chain([hairpin.masquerade()]));
     table.add_chain("postrouting", pipeline::VIP_SNAT.with(postrouting));
 
     let mut to_closed = Vec::new();
@@ -156,6 +158,31 @@ fn persistent(vips: &DesiredVips, bridge: &BridgeName) -> Table {
     closed.push(Rule::new(DropReason::PortNotPublished).counter().drop());
     table.add_chain("closed", Chain::regular(closed));
     table
+}
+
+/// Returns the rules that keep every SNAT off the clients of the transparent backends.
+fn keep_sources(table: &mut Table, vips: &DesiredVips, bridge: &BridgeName) -> Vec<Rule> {
+    let mut rules = Vec::new();
+    for ip in IpVersion::ALL {
+        let backends = Set::addresses(ip, &vips.transparent);
+        if backends.elements.is_empty() {
+            continue;
+        }
+        let [transparent, opaque] = ["transparent", "opaque"].map(|stem| ip.name(stem));
+        rules.push(
+            Rule::new("to a container whose egress is this host")
+                .oifname(bridge.as_str())
+                .nfproto(ip)
+                .ct_label(FORWARDED)
+                .ct_label_not(HAIRPIN)
+                .ip_daddr_in(ip, &transparent)
+                .ip_saddr_not_in(ip, &opaque)
+                .snat_to_saddr(ip),
+        );
+        table.add_set(transparent, backends);
+        table.add_set(opaque, network_set(ip, &vips.opaque));
+    }
+    rules
 }
 
 /// Builds the chains that DNAT connections to the backends selected by `chosen`.

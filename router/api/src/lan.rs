@@ -72,13 +72,24 @@ pub struct IdleBackend {
 pub struct Egress {
     /// The name of the containers that use the VIP, or of the Kubernetes object that requested it.
     pub name: String,
-    /// The VIP.
+    /// The VIP; 0.0.0.0 with `fixed_host`.
     pub address: IpAddr,
+    /// The nickname of the host whose own address is the source. JSON omits it for a VIP.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fixed_host: Option<String>,
     /// The nickname of the host that currently owns the VIP.
     pub host: Option<String>,
     /// The peer name of that host. Nicknames need not be unique.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub peer: Option<String>,
+}
+
+impl Egress {
+    /// Returns the VIP or the host, as `weft egress` takes it.
+    pub fn source(&self) -> String {
+        let host = self.fixed_host.clone();
+        host.unwrap_or_else(|| self.address.to_string())
+    }
 }
 
 /// A route to a subnet of machines without a router.

@@ -14,7 +14,7 @@ use weft_router::containers::entries::Reservation;
 use weft_router::entries::name;
 use weft_router::policy::entries::AppliedPolicy;
 use weft_router::routes::entries::{RouteApproval, RouteWithdrawal};
-use weft_router::vip::entries::Egress;
+use weft_router::vip::entries::{Egress, HostEgress};
 use weft_router::vip::ports::Ports;
 
 use super::args::{EntriesCommand, Renew};
@@ -147,6 +147,8 @@ fn summary(entry: &ClusterEntry) -> Option<String> {
         Some(format!("{}{mark}", ports.target(&published)))
     } else if let Some((_, Read::Present(Egress(address)))) = entry.read() {
         Some(address.to_string())
+    } else if let Some((_, Read::Present(HostEgress(nickname)))) = entry.read() {
+        Some(nickname)
     } else if let Some((_, Read::Present(Reservation { name, .. }))) = entry.read() {
         Some(name)
     } else if let Some((_, Read::Present(RouteApproval))) = entry.read() {

@@ -5,10 +5,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use weft_api::Status;
+use weft_gossip::ClusterEntry;
 
 use super::args::{Egress, Publish};
 use super::table::Table;
-use super::value::vip::{FullName, NamedPort, VipAddress, VipPort};
+use super::value::vip::{FullName, NamedPort, VipOrHost, VipPort};
 use super::{Context, cluster_entry, error::CliError, status};
 use crate::exit_code::ExitCode;
 use weft_router::io::clock;
@@ -116,40 +117,54 @@ pub(super) fn egress(context: &mut Context<'_>, arguments: Egress) -> Result<Exi
         let json = serde_json::json!({ "egress": status.egress });
         return list(context, &json, &egress_text(&status));
     };
-    let address = arguments.address.map(|VipAddress(address)| address);
-    let new = if arguments.remove { None } else { address };
-    if new.is_none() && !arguments.remove {
+    if arguments.address.is_none() && !arguments.remove {
         return Err(CliError::Usage(format!(
-            "missing egress IP, as in `weft egress {name} 192.0.2.51`"
+            "missing host or egress IP, as in `weft egress {name} 192.0.2.51`"
         )));
     }
-    let is_unknown = new.is_none()
-        && status::get(context)?
-            .egress
-            .iter()
-            .all(|line| line.name != name);
+    let before = status::get(context)?;
+    let given = arguments.address.map(|VipOrHost(at)| resolve(at, &before));
+    let given = given.transpose()?;
+    let new = given.clone().filter(|_| !arguments.remove);
+    let own = Vec::from_iter(before.egress.iter().filter(|line| line.name == name));
+    let is_unknown = new.is_none() && own.is_empty();
 
-    // A name has one entry for each IP version. `--remove` without an address deletes both.
-    let versions = address.map_or(vec![false, true], |address| vec![address.is_ipv6()]);
-    let values: Vec<_> = versions
-        .into_iter()
-        .map(|is_ipv6| ((name.clone(), is_ipv6), new.map(entries::Egress)))
-        .collect();
-    let submitted = cluster_entry::submit(context, &arguments.signing, &values)?;
+    // A name has either a host, or one VIP for each IP version. A tombstone for the host is written
+    // only if there is one, because an older router does not know its kind.
+    let has_host = own.iter().any(|line| line.fixed_host.is_some());
+    let of_host = |host: Option<entries::HostEgress>| ClusterEntry::new(&name, host.as_ref());
+    let of_vip = |is_ipv6: bool, vip: Option<entries::Egress>| {
+        ClusterEntry::new(&(name.clone(), is_ipv6), vip.as_ref())
+    };
+    let no_host = has_host.then(|| of_host(None)).into_iter();
+    let no_vips = [false, true].map(|is_ipv6| of_vip(is_ipv6, None));
+    let change: Vec<ClusterEntry> = match (given, arguments.remove) {
+        (None, _) => no_host.chain(no_vips).collect(),
+        (Some(Place::Vip(vip)), true) => vec![of_vip(vip.is_ipv6(), None)],
+        (Some(Place::Host(_)), true) => no_host.collect(),
+        (Some(Place::Vip(vip)), false) => {
+            let entry = of_vip(vip.is_ipv6(), Some(entries::Egress(vip)));
+            no_host.chain([entry]).collect()
+        }
+        (Some(Place::Host(host)), false) => {
+            let entry = of_host(Some(entries::HostEgress(host)));
+            no_vips.into_iter().chain([entry]).collect()
+        }
+    };
+    let submitted = cluster_entry::submit_all(context, &arguments.signing, change.into_iter())?;
 
     let mut lines = Vec::new();
-    if let Some(address) = new {
+    if let Some(at) = new {
+        let source = at.to_string();
         let host = wait_for(context, |status| {
-            status
-                .egress
-                .into_iter()
-                .find(|line| line.address == address)?
-                .host
+            let mut all = status.egress.into_iter();
+            all.find(|line| line.source() == source)?.host
         })?;
-        lines.push(format!(
-            "{name} uses egress IP {address}{}",
-            owner_text(&Place::Vip(address), host)
-        ));
+        let what = match at {
+            Place::Vip(_) => "egress IP",
+            Place::Host(_) => "the address of",
+        };
+        lines.push(format!("{name} uses {what} {at}{}", owner_text(&at, host)));
     }
     if is_unknown {
         lines.push(format!(
@@ -240,7 +255,7 @@ fn egress_text(status: &Status) -> String {
     for line in &status.egress {
         table.row([
             line.name.clone(),
-            line.address.to_string(),
+            line.source(),
             status::or_nothing(line.host.as_ref()),
         ]);
     }

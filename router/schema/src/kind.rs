@@ -39,6 +39,8 @@ pub enum Kind {
     MulticastGroups = 46,
     LinkRates = 48,
     PublishedPorts = 50,
+    HostEgress = 51,
     Forwarder = 52,
     PortInquiry = 53,
+    HostEgressUsers = 54,
 }

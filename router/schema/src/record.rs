@@ -329,6 +329,24 @@ pub struct EgressUsers {
     pub addresses: Vec<Vec<u8>>,
 }
 
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct HostEgress {
+    #[prost(string, tag = "1")]
+    pub nickname: String,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct HostEgressUsers {
+    #[prost(bytes, repeated, tag = "1")]
+    pub addresses: Vec<Vec<u8>>,
+    /// Those of them whose replies to any client return through the egress host.
+    #[prost(bytes, repeated, tag = "2")]
+    pub returning: Vec<Vec<u8>>,
+    /// The networks of the clients for which that does not hold.
+    #[prost(bytes, repeated, tag = "3")]
+    pub networks: Vec<Vec<u8>>,
+}
+
 /// A host's part in the election of a VIP's owner.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Candidate {

@@ -16,7 +16,8 @@ use crate::peers::network::joining;
 use crate::policy::entries::AppliedPolicy;
 use crate::reconcile::Pending;
 use crate::routes::entries::{RouteApproval, RouteWithdrawal};
-use crate::vip::entries::{Egress, Published};
+use crate::vip::VipController;
+use crate::vip::entries::{Egress, HostEgress, Published};
 use crate::vip::ports::Ports;
 
 impl Calls<'_> {
@@ -47,6 +48,13 @@ impl Calls<'_> {
                     let network = &self.peers.network;
                     let vips = &mut self.local.vips;
                     vips.check_address(address, self.call.since, network, self.now)?;
+                }
+            } else if let Some((name, egress)) = entry.read::<HostEgress>() {
+                if let Some(HostEgress(host)) = egress.into_result().map_err(|_| unreadable())? {
+                    self.check_all_have([0, 3], "egress through a host")?;
+                    lines.extend(self.check_name(&name)?);
+                    let found = VipController::find_host(&host, &self.peers.network);
+                    found.map_err(ApiError::failed)?;
                 }
             } else if entry.id::<RouteApproval>().is_none()
                 && entry.id::<RouteWithdrawal>().is_none()

@@ -337,9 +337,8 @@ impl LocalHost {
         // A host owns no VIP until it knows the cluster's policies, even if there are none.
         self.vips
             .set_has_policies(self.policies.known_hash().is_some());
-        let mut has_changed = self
-            .vips
-            .advance(&self.containers, &mut peers.network.mesh, now);
+        let mesh = &mut peers.network.mesh;
+        let mut has_changed = self.vips.advance(&self.containers, &self.others, mesh, now);
         // A `--local` port needs no address, but may still have connections that use one.
         let is_needed = self.vips.ports_on_lans().any(|port| !port.is_local);
         if is_needed {
@@ -450,6 +449,10 @@ impl LocalHost {
             policies: &self.policies,
         };
         let routes_have_changed = self.routes.update_plan(&context);
+        if routes_have_changed {
+            let subnets = self.routes.plan().routes.keys();
+            self.vips.set_routed_subnets(subnets.copied().collect());
+        }
         if let Some(previous) = self.vips.update_plan(&context) {
             let plan = self.vips.plan();
             self.policies.set_exemptions(&plan.exemptions);

@@ -8,7 +8,7 @@ use weft_fastpath::nat::Protocol;
 use weft_fastpath::vip::Frontend;
 use weft_gossip::{ClusterEntries, RecordEntry as _};
 
-use super::entries::{Egress, Published, PublishedPorts};
+use super::entries::{Egress, HostEgress, Published, PublishedPorts};
 use super::ports::{Place, Ports};
 use crate::config::Settings;
 use crate::containers::Containers;
@@ -23,6 +23,8 @@ pub(super) struct VipConfig {
     pub(super) ingress: BTreeMap<Frontend, Published>,
     /// Container names, each with its egress VIP.
     pub(super) egress: BTreeSet<(String, IpAddr)>,
+    /// Container names, each with the nickname of its egress host.
+    pub(super) host_egress: BTreeMap<String, String>,
     pub(super) kubernetes: Vips,
     /// The addresses of all configured VIPs: ingress, egress and Kubernetes services.
     addresses: BTreeSet<IpAddr>,
@@ -50,6 +52,10 @@ impl VipConfig {
             published,
             ingress,
             egress,
+            host_egress: cluster_entries
+                .readable()
+                .map(|(name, HostEgress(nickname))| (name, nickname))
+                .collect(),
             kubernetes,
             addresses: BTreeSet::new(),
         };
@@ -91,7 +97,38 @@ impl VipConfig {
             Place::Host(nickname) => Some(nickname.as_str()),
             Place::Vip(_) => None,
         });
-        hosts.collect()
+        let of_egress = self.host_egress.values().map(String::as_str);
+        hosts.chain(of_egress).collect()
+    }
+
+    /// Returns the nickname of a container's egress host. That goes before any egress VIP.
+    fn egress_host(&self, container: &Attachment, containers: &Containers) -> Option<&str> {
+        if self.host_egress.is_empty() {
+            return None;
+        }
+        let further = containers.sibling_names(container).further;
+        let mut all = self.host_egress.iter();
+        all.find(|(name, _)| container.names.contains(*name) || further.contains(*name))
+            .map(|(_, nickname)| nickname.as_str())
+    }
+
+    /// Returns the local containers that leave through each host, by its nickname.
+    pub(super) fn host_egress_users<'a>(
+        &self,
+        containers: &'a Containers,
+    ) -> BTreeMap<&str, Vec<&'a Attachment>> {
+        let mut users = BTreeMap::<_, Vec<_>>::new();
+        for container in containers.connected() {
+            if let Some(nickname) = self.egress_host(container, containers) {
+                users.entry(nickname).or_default().push(container);
+            }
+        }
+        users
+    }
+
+    /// Whether a local container has an egress VIP or an egress host.
+    pub(super) fn has_egress_users(&self, containers: &Containers) -> bool {
+        !self.egress_users(containers).is_empty() || !self.host_egress_users(containers).is_empty()
     }
 
     /// The egress VIPs.
@@ -156,6 +193,9 @@ impl VipConfig {
     ) -> BTreeMap<IpAddr, Vec<&'a Attachment>> {
         let mut users: BTreeMap<IpAddr, Vec<&Attachment>> = BTreeMap::new();
         for container in containers.connected() {
+            if self.egress_host(container, containers).is_some() {
+                continue;
+            }
             let further = if self.egress.is_empty() {
                 Box::default()
             } else {

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use ipnet::IpNet;
-use weft_fastpath::vip::{Backend, DesiredVips, Egress, Frontend, OwnedVip, VipOwner};
+use weft_fastpath::vip::{Backend, DesiredVips, Egress, Frontend, OwnedVip, Source, VipOwner};
 use weft_fastpath::{BridgePort, SecondaryInterface, SecondaryInterfaces};
 use weft_gossip::PeerName;
 use weft_policy::Connection;
@@ -115,22 +115,23 @@ fn log_moves(before: &DesiredVips, after: &DesiredVips) {
     }
 }
 
-impl PlanContext<'_> {
-    /// Returns a container's ports on non-Weft bridges. The container is identified by its Weft
-    /// host veth.
-    fn other_ports(&self, host_veth: Option<String>) -> impl Iterator<Item = &BridgePort> {
-        let interfaces = host_veth
-            .and_then(|veth| self.others.containers.get(&veth))
-            .into_iter()
-            .flatten();
-        interfaces.filter_map(|one| {
-            if let SecondaryInterface::Bridged(port) = one {
-                Some(port)
-            } else {
-                None
-            }
-        })
-    }
+/// Returns a container's ports on non-Weft bridges. The container is identified by its Weft host
+/// veth.
+pub(super) fn other_ports(
+    others: &SecondaryInterfaces,
+    host_veth: Option<String>,
+) -> impl Iterator<Item = &BridgePort> {
+    let interfaces = host_veth
+        .and_then(|veth| others.containers.get(&veth))
+        .into_iter()
+        .flatten();
+    interfaces.filter_map(|one| {
+        if let SecondaryInterface::Bridged(port) = one {
+            Some(port)
+        } else {
+            None
+        }
+    })
 }
 
 impl VipController {
@@ -191,7 +192,7 @@ impl VipController {
                 ..kernel
             },
             depends_on_policies: remote.any(|backend| backend.bridge_address.is_some()),
-            has_egress_users: !self.config.egress_users(context.containers).is_empty(),
+            has_egress_users: self.config.has_egress_users(context.containers),
             exemptions: self.exemptions(context),
         }
     }
@@ -249,7 +250,7 @@ impl VipController {
             .is_some_and(|(_, elector)| elector.is_owner());
         owned.contains_key(&address) != is_owner
             || egress
-                .get(&address)
+                .get(&address.into())
                 .is_some_and(|egress| egress.owner != self.egress_owner(address, network))
     }
 
@@ -304,6 +305,8 @@ impl VipController {
             }
         }
 
+        self.add_egress_hosts(&mut desired, context);
+        self.add_own_egress(&mut desired, context);
         let own6 = IpAddr::from(Ipv6Addr::UNSPECIFIED);
         if desired.ingress.keys().any(|port| port.address == own6) {
             desired.forwarding6.extend(self.nics_with_ipv6());
@@ -319,7 +322,8 @@ impl VipController {
         });
         desired.via_owner = via_owner.map(|(port, _)| port).collect();
 
-        if !desired.forwarding6.is_empty() || desired.egress.keys().any(IpAddr::is_ipv6) {
+        let has_egress6 = desired.egress.keys().any(|one| one.address.is_ipv6());
+        if !desired.forwarding6.is_empty() || has_egress6 {
             desired
                 .forwarding6
                 .insert(self.settings.kernel.bridge.to_string());
@@ -329,13 +333,13 @@ impl VipController {
                 .others
                 .containers
                 .keys()
-                .flat_map(|veth| context.other_ports(Some(veth.clone())));
+                .flat_map(|veth| other_ports(context.others, Some(veth.clone())));
             desired.other_bridges = ports.map(|port| port.bridge.clone()).collect();
         }
         desired
     }
 
-    fn nics_with_ipv6(&self) -> impl Iterator<Item = String> {
+    pub(super) fn nics_with_ipv6(&self) -> impl Iterator<Item = String> {
         let nics = self.nics.iter().flat_map(|nics| &nics.all);
         nics.filter(|(_, nic)| nic.addresses.iter().any(|net| net.addr().is_ipv6()))
             .map(|(name, _)| name.clone())
@@ -370,7 +374,7 @@ impl VipController {
         &self,
         vip: IpAddr,
         backend: &Attachment,
-        context: &PlanContext<'_>,
+        others: &SecondaryInterfaces,
     ) -> bool {
         // A Docker container replies through Docker's own bridge. Strict reverse-path filtering
         // blocks that asymmetric path.
@@ -379,8 +383,7 @@ impl VipController {
                 .nics
                 .as_ref()
                 .is_some_and(|nics| !nics.has_strict_filter);
-        let has_other_bridge = context
-            .other_ports(backend.key.host_veth(&self.settings))
+        let has_other_bridge = other_ports(others, backend.key.host_veth(&self.settings))
             .next()
             .is_some();
         backend.has_gateway || (has_other_bridge && allows_asymmetric_path)
@@ -397,7 +400,7 @@ impl VipController {
                 backends.push(Backend {
                     address: SocketAddr::new(address, to.port),
                     is_local: true,
-                    sees_client: self.sees_client(published, container, context),
+                    sees_client: self.sees_client(published, container, context.others),
                     uses_snat_address: false,
                     needs_router: false,
                 });
@@ -475,13 +478,40 @@ impl VipController {
         })
     }
 
-    /// Returns the egress VIPs that this host could own or that its containers use.
-    fn desired_egress(&self, context: &PlanContext<'_>) -> BTreeMap<IpAddr, Egress> {
-        let local_users = self.config.egress_users(context.containers);
-        // Without IPAM, the subnet of the bridge address stands in for the range.
+    /// Returns the containers' range in each IP version. Without IPAM, the subnet of the bridge
+    /// address stands in for it.
+    pub(super) fn egress_ranges(&self, context: &PlanContext<'_>) -> Vec<IpNet> {
         let bridge = context.containers.host().exposed.first();
         let range = self.settings.range.or(bridge.map(ipnet::Ipv4Net::trunc));
         let ranges = self.settings.with_ipv6(range.as_slice());
+        ranges.iter().map(IpNet::trunc).collect()
+    }
+
+    /// Maps each source address of local containers, in the IP version of `like`, to its
+    /// container's Weft address.
+    pub(super) fn local_clients(
+        &self,
+        like: IpAddr,
+        users: &[&Attachment],
+        context: &PlanContext<'_>,
+    ) -> BTreeMap<IpAddr, IpAddr> {
+        let mut clients = BTreeMap::new();
+        for user in users {
+            let own = addresses_of(like, &[user], context.containers);
+            let others = other_ports(context.others, user.key.host_veth(&self.settings))
+                .flat_map(|port| port.addresses.iter().copied());
+            if let Some(&first) = own.first() {
+                clients.extend(of_version(like, others).map(|other| (other, first)));
+            }
+            clients.extend(own.iter().map(|own| (*own, *own)));
+        }
+        clients
+    }
+
+    /// Returns the egress VIPs that this host could own or that its containers use.
+    fn desired_egress(&self, context: &PlanContext<'_>) -> BTreeMap<Source, Egress> {
+        let local_users = self.config.egress_users(context.containers);
+        let ranges = self.egress_ranges(context);
 
         let mut egress = BTreeMap::new();
         for address in self.config.egress_addresses() {
@@ -492,13 +522,11 @@ impl VipController {
             }
             let range = ranges
                 .iter()
-                .find(|range| range.addr().is_ipv4() == address.is_ipv4())
-                .map(IpNet::trunc);
-            let Some(range) = range else {
+                .find(|range| range.addr().is_ipv4() == address.is_ipv4());
+            let Some(&range) = range else {
                 continue;
             };
 
-            // Maps each source address to its container's Weft address.
             let mut clients = BTreeMap::new();
             if is_candidate {
                 for (_, remote_users) in self.advertisements.egress_users(address) {
@@ -506,24 +534,19 @@ impl VipController {
                     clients.extend(in_range.map(|user| (*user, *user)));
                 }
             }
-            for user in users.into_iter().flatten() {
-                let own = addresses_of(address, &[user], context.containers);
-                let others = context
-                    .other_ports(user.key.host_veth(&self.settings))
-                    .flat_map(|port| port.addresses.iter().copied());
-                if let Some(&first) = own.first() {
-                    clients.extend(of_version(address, others).map(|other| (other, first)));
-                }
-                clients.extend(own.iter().map(|own| (*own, *own)));
+            if let Some(users) = users {
+                clients.extend(self.local_clients(address, users, context));
             }
 
             let owner = self.egress_owner(address, context.network);
             egress.insert(
-                address,
+                address.into(),
                 Egress {
                     range,
                     clients,
                     owner,
+                    owner_mac: None,
+                    direct: BTreeSet::new(),
                 },
             );
         }
@@ -545,7 +568,7 @@ impl VipController {
         });
         let mut exemptions = Exemptions {
             is_published: !self.config.published.is_empty(),
-            has_egress: !self.config.egress.is_empty(),
+            has_egress: !self.config.egress.is_empty() || !self.config.host_egress.is_empty(),
             backends: backends.collect(),
             trusted: Vec::new(),
         };

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
+use ipnet::IpNet;
 use weft_fastpath::MacAddr;
 use weft_fastpath::nat::Protocol;
 use weft_gossip::RecordEntry;
@@ -74,6 +75,33 @@ impl RecordEntry for Egress {
     const KIND: u16 = Kind::Egress as u16;
     /// The containers' full name, and whether the VIP is an IPv6 address.
     type Id = (String, bool);
+}
+
+/// The nickname of the host through which the containers with a given name reach external networks.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HostEgress(pub String);
+
+impl RecordEntry for HostEgress {
+    const KIND: u16 = Kind::HostEgress as u16;
+    /// The containers' full name.
+    type Id = String;
+}
+
+/// A router's containers that leave through one host.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct HostEgressUsers {
+    /// Their addresses.
+    pub addresses: BTreeSet<IpAddr>,
+    /// Those of them whose replies to any client return through that host.
+    pub returning: BTreeSet<IpAddr>,
+    /// The networks of the containers' other interfaces, for whose clients that does not hold.
+    pub networks: BTreeSet<IpNet>,
+}
+
+impl RecordEntry for HostEgressUsers {
+    const KIND: u16 = Kind::HostEgressUsers as u16;
+    /// The nickname of that host.
+    type Id = String;
 }
 
 impl RecordEntry for Candidate {
@@ -165,6 +193,40 @@ impl Schema for Egress {
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
         Schema::from_wire(wire.address).map(Self)
+    }
+}
+
+impl Schema for HostEgress {
+    type Wire = wire::HostEgress;
+
+    fn to_wire(&self) -> Self::Wire {
+        Self::Wire {
+            nickname: self.0.clone(),
+        }
+    }
+
+    fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
+        Ok(Self(wire.nickname))
+    }
+}
+
+impl Schema for HostEgressUsers {
+    type Wire = wire::HostEgressUsers;
+
+    fn to_wire(&self) -> Self::Wire {
+        Self::Wire {
+            addresses: self.addresses.to_wire(),
+            returning: self.returning.to_wire(),
+            networks: self.networks.to_wire(),
+        }
+    }
+
+    fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
+        Ok(Self {
+            addresses: Schema::from_wire(wire.addresses)?,
+            returning: Schema::from_wire(wire.returning)?,
+            networks: Schema::from_wire(wire.networks)?,
+        })
     }
 }
 

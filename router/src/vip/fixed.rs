@@ -9,15 +9,15 @@
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Instant;
 
 use weft_api::{ApiError, DNS_ADDRESS};
 use weft_fastpath::nat::HostPort;
 use weft_fastpath::vip::Frontend;
-use weft_gossip::{Mesh, PeerName};
+use weft_gossip::{Mesh, PeerName, is_private};
 
-use super::entries::{Forwarder, PortInquiry};
+use super::entries::{Forwarder, HostEgressUsers, PortInquiry};
 use super::ports::{Place, Ports};
 use super::{INQUIRY_LIFETIME, Outdated, VipController, replace_entry};
 use crate::api::Failure;
@@ -32,6 +32,8 @@ const INQUIRY_LIMIT: usize = 64;
 pub(super) struct FixedOwner {
     nickname: String,
     is_reachable: bool,
+    /// Its public addresses.
+    pub(super) public: Vec<IpAddr>,
     pub(super) entry: Forwarder,
 }
 
@@ -41,6 +43,8 @@ pub(super) struct FixedOwners {
     owners: BTreeMap<PeerName, FixedOwner>,
     /// The inquiries about this host's ports, by the router that asks.
     inquiries: BTreeMap<PeerName, Vec<(u64, Ports)>>,
+    /// The containers of other routers that leave through this host.
+    pub(super) users: BTreeMap<PeerName, HostEgressUsers>,
 }
 
 impl FixedOwners {
@@ -60,10 +64,20 @@ impl FixedOwners {
             Some(FixedOwner {
                 entry: record.entries.get(&()).readable()?,
                 nickname: record.nickname.clone(),
+                public: record
+                    .contacts()
+                    .iter()
+                    .map(SocketAddr::ip)
+                    .filter(|address| !is_private(*address))
+                    .collect(),
                 is_reachable,
             })
         });
         outdated.plan |= replace_entry(&mut self.owners, peer, owner);
+
+        let other = record.filter(|_| !is_ours);
+        let users = other.and_then(|record| record.entries.get(&own.nickname).readable());
+        outdated.plan |= replace_entry(&mut self.users, peer, users);
 
         let asking = record.filter(|_| is_reachable).into_iter();
         let inquiries: Vec<_> = asking
@@ -81,6 +95,10 @@ impl FixedOwners {
         let named = self.owners.iter();
         let named = named.filter(move |(_, owner)| owner.nickname == nickname);
         named.map(|(peer, owner)| (*peer, owner))
+    }
+
+    pub(super) fn get(&self, peer: PeerName) -> Option<&FixedOwner> {
+        self.owners.get(&peer)
     }
 
     /// Returns the host that a nickname means; `None` if several that are up have it. The router of
@@ -192,7 +210,7 @@ impl VipController {
     }
 
     /// Returns the one reachable host with a nickname, or else what is wrong.
-    pub(crate) fn find_host(&self, nickname: &str, network: &Network) -> Result<PeerName, String> {
+    pub(crate) fn find_host(nickname: &str, network: &Network) -> Result<PeerName, String> {
         let mesh = &network.mesh;
         let records = [mesh.own_record()].into_iter().chain(mesh.records());
         let named: BTreeSet<PeerName> = records
@@ -224,7 +242,7 @@ impl VipController {
         now: Instant,
     ) -> Result<(), Failure> {
         let reject = |reason| ApiError::failed(format!("{ports} cannot be published: {reason}"));
-        let host = self.find_host(nickname, network).map_err(reject)?;
+        let host = Self::find_host(nickname, network).map_err(reject)?;
 
         let PortInquiries { open, count } = &mut self.port_inquiries;
         let (number, expiry) = open.entry((ports.clone(), since)).or_insert_with(|| {
@@ -235,7 +253,7 @@ impl VipController {
         });
         *expiry = now + INQUIRY_LIFETIME;
 
-        let owner = self.fixed.owners.get(&host);
+        let owner = self.fixed.get(host);
         match owner.and_then(|owner| owner.entry.answers.get(number)) {
             Some(reason) if reason.is_empty() => Ok(()),
             Some(reason) => Err(reject(format!(

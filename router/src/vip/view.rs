@@ -34,6 +34,10 @@ impl Place {
         }
     }
 
+    fn nickname(&self) -> Option<String> {
+        matches!(self, Self::Host(_)).then(|| self.to_string())
+    }
+
     /// Names it as the subject of a sentence.
     fn subject(&self) -> String {
         match self {
@@ -176,21 +180,14 @@ impl VipController {
             .map(|peer| network.nickname(peer))
     }
 
-    fn owner_peer_name(&self, address: IpAddr, network: &Network) -> Option<String> {
-        self.advertisements
-            .owner(address, network)
-            .map(|peer| peer.to_string())
-    }
-
     /// Returns the host that forwards the connections of a place.
     fn forwarder(&self, place: &Place, network: &Network) -> Option<PeerName> {
         match place {
             Place::Vip(address) => self.advertisements.owner(*address, network),
             Place::Host(nickname) => {
                 let owner = self.fixed.owner(nickname, network)?;
-                let mut named = self.fixed.called(nickname);
-                let (_, one) = named.find(|(peer, _)| *peer == owner)?;
-                one.entry.obstacle.is_none().then_some(owner)
+                let entry = &self.fixed.get(owner)?.entry;
+                entry.obstacle.is_none().then_some(owner)
             }
         }
     }
@@ -206,7 +203,7 @@ impl VipController {
         let owner = self.forwarder(at, network);
         Published {
             address: at.address(),
-            fixed_host: matches!(at, Place::Host(_)).then(|| at.to_string()),
+            fixed_host: at.nickname(),
             port,
             last_port: None,
             protocol: protocol.to_lowercase(),
@@ -267,13 +264,20 @@ impl VipController {
             .iter()
             .map(|egress| (egress.name.clone(), egress.address));
         let all = self.config.egress.iter().cloned().chain(of_pods);
-        all.map(|(name, address)| Egress {
-            name,
-            address,
-            host: self.owner_nickname(address, network),
-            peer: self.owner_peer_name(address, network),
-        })
-        .collect()
+        let by_vip = all.map(|(name, address)| (name, Place::Vip(address)));
+        let by_host = self.config.host_egress.iter();
+        let by_host = by_host.map(|(name, host)| (name.clone(), Place::Host(host.clone())));
+        let line = |(name, at): (String, Place)| {
+            let owner = self.forwarder(&at, network);
+            Egress {
+                name,
+                address: at.address(),
+                fixed_host: at.nickname(),
+                host: owner.map(|peer| network.nickname(peer)),
+                peer: owner.map(|peer| peer.to_string()),
+            }
+        };
+        by_vip.chain(by_host).map(line).collect()
     }
 
     /// Checks that each VIP has an owner, and that each published port has a backend.
@@ -321,7 +325,7 @@ impl VipController {
         let mut named = self.fixed.called(nickname);
         let obstacle = named.find_map(|(_, one)| one.entry.obstacle.as_deref());
         let on_that_host = "see `weft status` on that host";
-        match (self.find_host(nickname, network), obstacle) {
+        match (Self::find_host(nickname, network), obstacle) {
             (Err(reason), _) => {
                 let remedy = "set up one host with that nickname, or remove what `weft publish` \
                               and `weft egress` list for it";
@@ -345,12 +349,18 @@ impl VipController {
             .chain(self.denied_backend_problems(context))
             .map(Finding::from)
             .collect();
-        for (address, users) in self.config.egress_users(context.containers) {
+        let by_vip = self.config.egress_users(context.containers).into_iter();
+        let by_vip = by_vip.map(|(address, users)| (format!("VIP {address}"), users));
+        let by_host = self
+            .config
+            .host_egress_users(context.containers)
+            .into_iter();
+        let by_host = by_host.map(|(nickname, users)| (format!("host {nickname}"), users));
+        for (egress, users) in by_vip.chain(by_host) {
             for user in users.into_iter().filter(|user| user.lacks_default_route()) {
                 let name = user.name();
-                let text = format!(
-                    "{name} has no default route, so it cannot use the egress VIP {address}"
-                );
+                let text =
+                    format!("{name} has no default route, so it cannot use the egress {egress}");
                 let remedy = Remedy::new("give the containers of this host their default routes")
                     .with(self.settings.host.weft(["expose"]));
                 lines.push(Finding::error(Code::EgressWithoutRoute, name, text, remedy));
@@ -478,7 +488,7 @@ impl VipController {
             return None;
         }
         let mut backends = context.containers.serving(name);
-        let affected = backends.find(|backend| !self.sees_client(vip, backend, context))?;
+        let affected = backends.find(|backend| !self.sees_client(vip, backend, context.others))?;
 
         let remedy = if !affected.is_docker() {
             "give it a default route through this host, as `weft expose` does"

@@ -159,6 +159,13 @@ impl RuleBuilder {
             .build()
     }
 
+    /// `snat to ip saddr`. It changes nothing, but no later chain can translate the source.
+    pub fn snat_to_saddr(self, version: IpVersion) -> Rule {
+        self.load(version.source())
+            .push(Expression::Snat(version))
+            .build()
+    }
+
     /// `snat to <address> fully-random`
     pub fn snat_random_to(self, address: IpAddr) -> Rule {
         self.push(Expression::Value(address.into_bytes()))

@@ -75,6 +75,8 @@ pub struct Inbound {
     /// Whether containers send to other hosts' subnets from their ports on other bridges (see
     /// `subnets`).
     pub has_subnet_clients: bool,
+    /// Whether they answer the clients of their egress host from there (see `vip::through_host`).
+    pub has_egress_host: bool,
     /// Other programs' interfaces that receive packets from our containers.
     pub secondary: BTreeSet<String>,
 }
@@ -97,6 +99,7 @@ impl Inbound {
             ranges: IpNet::aggregate(&ranges.iter().chain(&own).map(IpNet::trunc).collect()),
             is_gateway: !own.is_empty(),
             has_subnet_clients: false,
+            has_egress_host: false,
             secondary: BTreeSet::new(),
             routed: routed.iter().map(IpNet::trunc).collect(),
         }
@@ -109,6 +112,14 @@ impl Inbound {
             rules.push(
                 Rule::new("to the announcer of a subnet")
                     .mark_prefix(route_marks_of(&self.bridge))
+                    .accept(),
+            );
+        }
+        if self.has_egress_host {
+            rules.push(
+                Rule::new("to a client of the egress host")
+                    .mark_prefix(marks_of(&self.bridge))
+                    .ct_reply()
                     .accept(),
             );
         }

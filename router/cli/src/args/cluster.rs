@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{Args as Group, Subcommand};
 use weft_gossip::TokenId;
 
-use crate::value::vip::{FullName, NamedPort, VipAddress, VipPort};
+use crate::value::vip::{FullName, NamedPort, VipOrHost, VipPort};
 use crate::value::{ContainerName, Lifetime};
 
 /// The flag with which a member runs the command of an admin.
@@ -149,9 +149,9 @@ pub(crate) struct Egress {
     /// Container name, such as web, or web.shop in a namespace. Omit to list egress IPs
     #[arg(value_name = "NAME")]
     pub name: Option<FullName>,
-    /// Egress IP: an unused address in the hosts' LAN
+    /// A host, whose own address is used, or an egress IP: an unused address in the hosts' LAN
     #[arg(value_name = "ADDRESS")]
-    pub address: Option<VipAddress>,
+    pub address: Option<VipOrHost>,
     /// Remove the egress IP
     #[arg(long, requires = "name")]
     pub remove: bool,

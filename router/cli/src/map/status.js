@@ -53,7 +53,7 @@ export function vips(name) {
   const published = status.published.filter(isOwned).map((vip) => [label(vip), serviceText(vip)]);
   const egress = status.egress
     .filter(isOwned)
-    .map((vip) => [vip.address, `${vip.name} as ${vip.address}`]);
+    .map((vip) => [label(vip), `${vip.name} as ${label(vip)}`]);
   return [...published, ...egress];
 }
 

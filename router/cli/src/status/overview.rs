@@ -326,7 +326,7 @@ fn published_lines(status: &Status) -> Vec<String> {
 fn egress_lines(status: &Status) -> Vec<String> {
     let lines = status.egress.iter().map(|egress| {
         let owner = vip_owner(egress.host.as_deref());
-        format!("{} as {}, {owner}", egress.name, egress.address)
+        format!("{} as {}, {owner}", egress.name, egress.source())
     });
     lines.collect()
 }

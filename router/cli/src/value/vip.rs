@@ -10,48 +10,47 @@ use weft_fastpath::nat::Protocol;
 use weft_router::config::{ConfigError, Nickname};
 use weft_router::vip::ports::{Place, Ports};
 
-/// An address that can be a virtual IP (VIP): unicast, and neither loopback nor link-local.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct VipAddress(pub(crate) IpAddr);
-
-impl VipAddress {
-    fn checked(address: IpAddr) -> Result<Self, ConfigError> {
-        let address = address.to_canonical();
-        let is_special = match address {
-            IpAddr::V4(four) => four.is_broadcast() || four.is_link_local(),
-            IpAddr::V6(six) => six.is_unicast_link_local(),
-        };
-        if is_special || address.is_unspecified() || address.is_loopback() || address.is_multicast()
-        {
-            return Err(ConfigError(format!(
-                "{address} cannot be a VIP; use an unused unicast address in the hosts' LAN"
-            )));
-        }
-        Ok(Self(address))
+/// Checks that an address can be a virtual IP (VIP): unicast, and neither loopback nor link-local.
+fn checked(address: IpAddr) -> Result<Place, ConfigError> {
+    let address = address.to_canonical();
+    let is_special = match address {
+        IpAddr::V4(four) => four.is_broadcast() || four.is_link_local(),
+        IpAddr::V6(six) => six.is_unicast_link_local(),
+    };
+    if is_special || address.is_unspecified() || address.is_loopback() || address.is_multicast() {
+        return Err(ConfigError(format!(
+            "{address} cannot be a VIP; use an unused unicast address in the hosts' LAN"
+        )));
     }
-}
-
-impl FromStr for VipAddress {
-    type Err = ConfigError;
-
-    fn from_str(text: &str) -> Result<Self, ConfigError> {
-        let Ok(address) = text.parse() else {
-            let message = "expected an IP address without a prefix length, such as 192.0.2.51";
-            return Err(ConfigError(message.to_owned()));
-        };
-        Self::checked(address)
-    }
+    Ok(Place::Vip(address))
 }
 
 /// Parses the address of a VIP or of a host, or a host's nickname.
 fn place(text: &str) -> Option<Result<Place, ConfigError>> {
     if let Ok(address) = text.parse() {
-        return Some(VipAddress::checked(address).map(|VipAddress(address)| Place::Vip(address)));
+        return Some(checked(address));
     }
     // No host is named like a mistyped address.
     let is_numeric = text.contains('.') && text.chars().all(|c| c.is_ascii_digit() || c == '.');
     let is_name = !is_numeric && !text.contains([':', '/']) && text.parse::<Nickname>().is_ok();
     is_name.then(|| Ok(Place::Host(text.to_owned())))
+}
+
+/// A VIP, or a host that stands in for one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct VipOrHost(pub(crate) Place);
+
+impl FromStr for VipOrHost {
+    type Err = ConfigError;
+
+    fn from_str(text: &str) -> Result<Self, ConfigError> {
+        let Some(place) = place(text) else {
+            let message =
+                "expected a host, or an IP address without a prefix length, such as 192.0.2.51";
+            return Err(ConfigError(message.to_owned()));
+        };
+        place.map(Self)
+    }
 }
 
 /// Parses `PORT` or `FIRST-LAST`, and returns the first port and the last, if there is one.

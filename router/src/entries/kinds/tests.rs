@@ -33,8 +33,10 @@ const ROUTE_CHOICE: &str = include_str!("../../../../tests/golden/0.1/entries/ro
 const MULTICAST: &str = include_str!("../../../../tests/golden/0.1/entries/multicast.txt");
 const SNAT: &str = include_str!("../../../../tests/golden/0.1/entries/snat.txt");
 const PORTS: &str = include_str!("../../../../tests/golden/0.3/entries/ports.txt");
+const HOST_EGRESS: &str = include_str!("../../../../tests/golden/0.3/entries/host-egress.txt");
 /// Every golden file with entries.
 const FILES: &[&str] = &[
+    HOST_EGRESS,
     PORTS,
     ROUTER,
     HOST_PORTS,
@@ -485,6 +487,19 @@ fn ranges_and_the_ports_of_a_host_keep_their_meaning() {
         answers: [(7, "b".into())].into(),
     };
     golden.entry("forwarder", &(), &forwarder);
+    golden.finish();
+}
+
+#[test]
+fn egress_through_a_host_keeps_its_meaning() {
+    let mut golden = Golden::parse(HOST_EGRESS);
+    golden.entry("host-egress", &"web".into(), &HostEgress("vps".into()));
+    let users = HostEgressUsers {
+        addresses: [parse("10.32.0.2"), parse("10.32.0.3")].into(),
+        returning: [parse("10.32.0.2")].into(),
+        networks: [parse("172.18.0.0/16")].into(),
+    };
+    golden.entry("host-egress-users", &"vps".into(), &users);
     golden.finish();
 }
 
