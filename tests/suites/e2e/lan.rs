@@ -12,6 +12,7 @@ mod docker;
 pub(crate) mod egress;
 mod invalid;
 pub(crate) mod publish;
+mod rented;
 mod snat;
 pub(crate) mod visits;
 

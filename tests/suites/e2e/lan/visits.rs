@@ -30,7 +30,11 @@ pub(crate) struct Greeting {
 
 impl Greeter {
     pub(crate) fn start(netns: &Netns, name: &str) -> Result<Self> {
-        let everywhere = (Ipv6Addr::UNSPECIFIED, PORT);
+        Self::start_on(netns, name, PORT)
+    }
+
+    pub(super) fn start_on(netns: &Netns, name: &str, port: u16) -> Result<Self> {
+        let everywhere = (Ipv6Addr::UNSPECIFIED, port);
         let (listener, socket) =
             netns.run(|| Ok((TcpListener::bind(everywhere)?, UdpSocket::bind(everywhere)?)))?;
         listener.set_nonblocking(true)?;

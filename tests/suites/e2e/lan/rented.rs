@@ -1,0 +1,413 @@
+//! A host that stands in for a VIP: `weft publish HOST:PORT` and `weft egress NAME HOST`.
+//!
+//! ```text
+//!   segment 0 ──┬────────┬─────────┬──      the mesh
+//!              vps    office1   office2
+//!   segment 1 ──┴─ internet ─┴─────┴──      segment 2, the office's LAN
+//! ```
+//!
+//! `internet` is the default gateway of all, so a container that leaves the wrong way is seen.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+
+use anyhow::{Context as _, Result, ensure};
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
+use weft_tests::docker::InstalledDocker;
+use weft_tests::policies::file::apply;
+use weft_tests::problems::{Code, wait_ended, wait_problem};
+use weft_tests::wan::{Edge, Wan};
+use weft_tests::{
+    Container, Fabric, Host, Machine, Netns, deadline, host, kernel, scenario, seeds,
+};
+
+use super::visits::{Greeter, Greeting, PORT, ask, visit, wait_greeting};
+use super::{SOON, WITH_IPV6};
+use crate::guide::page::{self, shell};
+
+/// The addresses of the server, of a visitor, and of a machine in the office's LAN.
+const PUBLIC: [&str; 2] = ["203.0.113.10", "2001:db8:1::10"];
+const VISITOR: [&str; 2] = ["203.0.113.1", "2001:db8:1::1"];
+const NAS: [&str; 2] = ["10.99.2.254", "2001:db8:2::fe"];
+/// Admits the visitor, but no address of the overlay.
+const ADMIT: &str = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: web},
+  spec: {podSelector: {}, ingress: [{from: [{ipBlock: {cidr: 203.0.113.0/24}},
+    {ipBlock: {cidr: '2001:db8:1::/64'}}]}]}}";
+/// Admits all but the visitor.
+const DENY: &str = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: web},
+  spec: {podSelector: {}, ingress: [{from: [{ipBlock: {cidr: 10.0.0.0/8}},
+    {ipBlock: {cidr: 'fd00::/8'}}]}]}}";
+const TCP: [&str; 2] = ["vps:443", "web:8443"];
+/// The range changes its numbers, and has the server's port in its middle.
+const UDP: [&str; 2] = ["vps:5000-5005/udp", "web:8440"];
+const UDP_PORT: u16 = 5003;
+
+struct Company {
+    hosts: Vec<Host>,
+    internet: Host,
+    _greeters: [Greeter; 2],
+}
+
+impl Company {
+    fn new(fabric: &Fabric, secret: Option<&str>) -> Result<Self> {
+        let mut hosts = vec![
+            fabric.host_on("vps", &[0, 1])?,
+            fabric.host_on("office1", &[0, 2])?,
+            fabric.host_on("office2", &[0, 2])?,
+        ];
+        let internet = fabric.host_on("internet", &[1, 2])?;
+        let add = |host: &Host, [four, six]: [&str; 2], nic: &str| {
+            host.netns().ip(&format!("addr add {four}/24 dev {nic}"))?;
+            let words = format!("addr add {six}/64 dev {nic} nodad");
+            host.netns().ip(&words).map(drop)
+        };
+        add(&internet, VISITOR, "eth1")?;
+        add(&internet, NAS, "eth2")?;
+        hosts[0].netns().ip("-4 addr flush dev eth1")?;
+        add(&hosts[0], PUBLIC, "eth1")?;
+        for (at, host) in hosts.iter_mut().enumerate() {
+            if at > 0 {
+                let [_, six] = own_addresses(at);
+                let words = format!("addr add {six}/64 dev eth2 nodad");
+                host.netns().ip(&words)?;
+            }
+            for gateway in if at == 0 { VISITOR } else { NAS } {
+                host.netns()
+                    .ip(&format!("route add default via {gateway}"))?;
+            }
+            let forwarding = "/proc/sys/net/ipv6/conf/all/forwarding";
+            host.netns().run(|| Ok(std::fs::write(forwarding, "1")?))?;
+            if let Some(secret) = secret {
+                host.set_secret(secret);
+            }
+        }
+        host::mesh(&mut hosts, &WITH_IPV6)?;
+        for office in &hosts[1..] {
+            office.expect(&["expose"])?;
+        }
+        let _greeters = [
+            Greeter::start(internet.netns(), "internet")?,
+            Greeter::start(hosts[0].netns(), "sshd")?,
+        ];
+        Ok(Self {
+            hosts,
+            internet,
+            _greeters,
+        })
+    }
+
+    /// Starts the container `web` on a host.
+    fn start_web(&self, fabric: &Fabric, at: usize, name: &str) -> Result<(Container, Greeter)> {
+        let mut container = fabric.container(name)?;
+        let greeter = Greeter::start(container.netns(), name)?;
+        self.hosts[at].attach_with(&mut container, &["--name", "web"])?;
+        Ok((container, greeter))
+    }
+
+    fn weft(&self, line: &str) -> Result<String> {
+        self.hosts[1].expect(&Vec::from_iter(line.split(' ')))
+    }
+}
+
+/// Returns the addresses from which a host reaches the internet.
+fn own_addresses(at: usize) -> [String; 2] {
+    if at == 0 {
+        PUBLIC.map(str::to_owned)
+    } else {
+        [format!("10.99.2.{}", at + 1), format!("2001:db8:2::{at}")]
+    }
+}
+
+fn socket(address: &str, port: u16) -> Result<SocketAddr> {
+    Ok(SocketAddr::new(address.parse()?, port))
+}
+
+/// What the commands have asked for.
+#[derive(Debug, Default)]
+struct Model {
+    backend_host: usize,
+    has_tcp: bool,
+    has_udp: bool,
+    has_egress: bool,
+    /// The policy; empty for none.
+    policy: &'static str,
+}
+
+impl Model {
+    /// Waits until each flow does what the guide promises.
+    fn check(&self, company: &Company, web: &Container, name: &str) -> Result<()> {
+        let visitor = company.internet.netns();
+        let leaves_by_server = self.has_egress || self.backend_host == 0;
+        let admits = self.policy != DENY;
+        let source = own_addresses(if leaves_by_server {
+            0
+        } else {
+            self.backend_host
+        });
+        let own = own_addresses(self.backend_host);
+        for version in 0..2 {
+            let real: IpAddr = VISITOR[version].parse()?;
+            let is_right =
+                |said: &Greeting| said.server == name && (said.client == real) == leaves_by_server;
+            let is_expected = |is_open: bool, said: std::io::Result<Greeting>| match said {
+                Ok(said) => is_open && is_right(&said),
+                Err(_) => !is_open,
+            };
+            let [tcp, udp] = [443, UDP_PORT].map(|port| socket(PUBLIC[version], port));
+            let [tcp, udp] = [tcp?, udp?];
+            deadline::until_true(&format!("TCP to {tcp}"), SOON, || {
+                Ok(is_expected(self.has_tcp && admits, visit(visitor, tcp)?))
+            })?;
+            deadline::until_true(&format!("UDP to {udp}"), SOON, || {
+                Ok(is_expected(self.has_udp && admits, ask(visitor, 0, udp)?))
+            })?;
+            // This client keeps its port, and so its conntrack entries.
+            deadline::until_true(&format!("the same UDP flow to {udp}"), SOON, || {
+                Ok(ask(visitor, 40_000, udp)?.is_ok() == (self.has_udp && admits))
+            })?;
+
+            let seen_as = |to: &str, expected: &str| {
+                wait_greeting(web.netns(), socket(to, PORT)?, |said| {
+                    said.client.to_string() == expected
+                })
+            };
+            seen_as(VISITOR[version], &source[version])?;
+            if self.backend_host > 0 {
+                seen_as(NAS[version], &own[version])?;
+            }
+            let sshd = socket(PUBLIC[version], PORT)?;
+            wait_greeting(visitor, sshd, |said| said.server == "sshd")?;
+        }
+        Ok(())
+    }
+}
+
+fn follow_seed(fabric: &Fabric, seed: u64) -> Result<()> {
+    let mut random = StdRng::seed_from_u64(seed);
+    let company = Company::new(
+        fabric,
+        seed.is_multiple_of(2).then_some("a secret of the test"),
+    )?;
+    company.hosts[0].expect(&["expose"])?;
+    let mut model = Model {
+        backend_host: 1,
+        ..Model::default()
+    };
+    let mut name = "first".to_owned();
+    let mut web = company.start_web(fabric, 1, &name)?;
+    let toggle = |is_on: &mut bool, command: &str, [first, second]: [&str; 2]| {
+        *is_on = !*is_on;
+        let last = if *is_on { second } else { "--remove" };
+        company.weft(&format!("{command} {first} {last}"))
+    };
+    for step in 0..12 {
+        // The first steps turn everything on.
+        let change = if step < 3 {
+            step
+        } else {
+            random.random_range(0..7)
+        };
+        match change {
+            0 => _ = toggle(&mut model.has_tcp, "publish", TCP)?,
+            1 => _ = toggle(&mut model.has_udp, "publish", UDP)?,
+            2 => _ = toggle(&mut model.has_egress, "egress", ["web", "vps"])?,
+            3 => {
+                model.policy = ["", ADMIT, DENY][random.random_range(0..3)];
+                apply(fabric, &company.hosts[1], model.policy)?;
+            }
+            4 => {
+                let host = &company.hosts[random.random_range(0..3)];
+                kernel::nft(host.netns(), "flush ruleset")?;
+            }
+            _ => {
+                company.hosts[model.backend_host].expect(&["detach", web.0.netns().name()])?;
+                model.backend_host = random.random_range(0..3);
+                name = format!("web{step}");
+                web = company.start_web(fabric, model.backend_host, &name)?;
+            }
+        }
+        model
+            .check(&company, &web.0, &name)
+            .with_context(|| format!("seed {seed}, step {step}, change {change}: {model:?}"))?;
+    }
+    Ok(())
+}
+
+#[test]
+fn ports_and_egress_of_a_host_follow_the_model_through_moves_policies_and_flushes() -> Result<()> {
+    seeds(0..2).try_for_each(|seed| scenario(|fabric| follow_seed(fabric, seed)))
+}
+
+#[test]
+fn nothing_leaves_while_the_server_is_dead_and_a_new_one_of_its_name_takes_over() -> Result<()> {
+    scenario(|fabric| {
+        let mut company = Company::new(fabric, None)?;
+        let (web, _greeter) = company.start_web(fabric, 2, "web")?;
+        company.weft(&format!("publish {}:443 web:8443", PUBLIC[0]))?;
+        company.weft("publish vps:5000-5005/udp web:8440-8445")?;
+        company.weft("egress web vps")?;
+        let model = Model {
+            backend_host: 2,
+            has_tcp: true,
+            has_udp: true,
+            has_egress: true,
+            policy: "",
+        };
+        model.check(&company, &web, "web")?;
+        // The provider would answer at this private address, and the office reaches it.
+        company
+            .internet
+            .netns()
+            .ip("addr add 10.98.0.1/32 dev lo")?;
+        ensure!(visit(web.netns(), socket("10.98.0.1", PORT)?)?.is_err());
+        let test = format!("policy test {} {} 443", VISITOR[0], PUBLIC[0]);
+        apply(fabric, &company.hosts[1], DENY)?;
+        deadline::until_true("the test follows the port", SOON, || {
+            let verdict = company.hosts[1].weft(&Vec::from_iter(test.split(' ')))?;
+            Ok(verdict.stdout.contains("denied by web"))
+        })?;
+        apply(fabric, &company.hosts[1], "")?;
+
+        let server = &mut company.hosts[0];
+        server.kill()?;
+        server.expect(&["reset", "--force", "--state-dir", &path(server)])?;
+        let outside = socket(VISITOR[0], PORT)?;
+        ensure!(visit(web.netns(), outside)?.is_err());
+        wait_problem(&company.hosts[1], Code::VipWithoutOwner)?;
+        ensure!(visit(web.netns(), outside)?.is_err());
+
+        let office = company.hosts[1].address().to_string();
+        company.hosts[0].launch(&[WITH_IPV6[0], WITH_IPV6[1], &office])?;
+        wait_ended(&company.hosts[1], Code::VipWithoutOwner)?;
+        model.check(&company, &web, "web")
+    })
+}
+
+fn path(host: &Host) -> String {
+    host.state_dir().display().to_string()
+}
+
+#[test]
+fn ports_that_cannot_be_published_are_refused_and_change_nothing() -> Result<()> {
+    scenario(|fabric| {
+        let company = Company::new(fabric, None)?;
+        let (web, _greeter) = company.start_web(fabric, 2, "web")?;
+        let _sockets = company.hosts[0].netns().run(|| {
+            let own = TcpListener::bind((Ipv4Addr::LOCALHOST, 25))?;
+            Ok((own, UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 123))?))
+        })?;
+        company.weft("publish vps:20-30 web:8443")?;
+        company.weft("publish 10.99.2.50:8440-8445 web:8440")?;
+        let before = company.weft("entries")?;
+        for (line, code, reason) in [
+            ("publish nobody:80 web:80", 1, "no host is called nobody"),
+            ("egress web nobody", 1, "no host is called nobody"),
+            ("publish vps:8443 web:80", 1, "a program uses port 8443"),
+            (
+                "publish vps:99-200/udp web:80",
+                1,
+                "a program uses port 123",
+            ),
+            ("publish vps:6783 web:80", 1, "Weft itself uses port 6783"),
+            ("publish vps:6784/udp web:80", 1, "Weft itself"),
+            ("publish vps:30-40 web:80", 1, "overlaps vps:20-30"),
+            ("publish 10.99.2.50:8443 web:80", 1, "overlaps"),
+            ("publish vps:80-90 web:65530", 1, "passes 65535"),
+            ("publish vps:80-90 web:80-89", 2, "differ in length"),
+        ] {
+            let refused = company.hosts[1].weft(&Vec::from_iter(line.split(' ')))?;
+            ensure!(
+                refused.code == code && refused.stderr.contains(reason),
+                "{line}: {refused:?}"
+            );
+        }
+        ensure!(company.weft("entries")? == before);
+
+        let is_web = |said: &Greeting| said.server == "web";
+        let visitor = company.internet.netns();
+        wait_greeting(visitor, socket("10.99.2.50", PORT)?, is_web)?;
+        for from in [visitor, company.hosts[0].netns()] {
+            wait_greeting(from, socket(PUBLIC[0], 20)?, is_web)?;
+        }
+        let server = company.hosts[0].netns();
+        server.run(|| Ok(std::net::TcpStream::connect((Ipv4Addr::LOCALHOST, 25))?))?;
+        company.weft("egress web vps")?;
+        let by_server = |said: &Greeting| said.client.to_string() == PUBLIC[0];
+        wait_greeting(web.netns(), socket(VISITOR[0], PORT)?, by_server)?;
+        let mut hosts = company.hosts.iter();
+        hosts.try_for_each(|host| kernel::check_saved_ruleset(host.netns()))
+    })
+}
+
+/// The containers only sleep. The test puts a server into the network namespace of each.
+const COMPOSE_FILE: &str = "services:
+  proxy: &service {image: busybox, command: sleep 1000, stop_signal: SIGKILL}
+  smtp: *service
+  game: *service
+networks:
+  default: {driver: weft, ipam: {driver: weft}}";
+
+fn namespace_of(machine: &Machine, service: &str) -> Result<Netns> {
+    let label = format!("label=com.docker.compose.service={service}");
+    let script = format!(
+        "set -e; mkdir -p /run/netns; touch /run/netns/{service}
+         key=$(docker inspect -f '{{{{.NetworkSettings.SandboxKey}}}}' $(docker ps -qf {label}))
+         mount --bind $key /run/netns/{service}"
+    );
+    shell(machine, &script)?;
+    machine.netns(service)
+}
+
+#[test]
+fn the_guide_gives_docker_containers_in_an_office_their_visitors_addresses() -> Result<()> {
+    let steps = page::section("docs/rented-server.md", "# A rented server")?;
+    scenario(|fabric| {
+        let mut dockers = Vec::new();
+        let hosts = [
+            fabric.host_on("vps", &[0])?,
+            fabric.host_on("office1", &[1])?,
+            fabric.host_on("visitor", &[2])?,
+        ];
+        let wan = Wan::new(fabric, &hosts)?;
+        wan.set_edge(0, Edge::OneToOne)?;
+        wan.set_edge(2, Edge::Public)?;
+        let public = wan.public_address(&hosts[0]);
+        let [vps, office, visitor] = hosts;
+        let machines = [
+            Machine::start(fabric, vps)?,
+            Machine::start(fabric, office)?,
+        ];
+        for machine in &machines {
+            machine.shell("cp weft weft-docker /usr/local/bin")?;
+        }
+        let office = &machines[1];
+        dockers.push(InstalledDocker::start(fabric, office)?);
+        office.shell(&format!("echo {public} vps.example.org >> /etc/hosts"))?;
+        office
+            .run("cat > /root/compose.yaml", COMPOSE_FILE)?
+            .success("copying compose.yaml")?;
+        steps.iter().try_for_each(|step| step.follow(&machines))?;
+
+        let _outside = Greeter::start(visitor.netns(), "outside")?;
+        for (service, port) in [("proxy", 443), ("smtp", 25)] {
+            let inside = namespace_of(office, service)?;
+            let _server = Greeter::start_on(&inside, service, port)?;
+            let expected = Greeting {
+                server: service.to_owned(),
+                client: visitor.address().into(),
+            };
+            deadline::until_true(&format!("{service} sees its visitor"), SOON, || {
+                let said = if service == "game" {
+                    ask(visitor.netns(), 0, (public, port))?
+                } else {
+                    visit(visitor.netns(), (public, port))?
+                };
+                Ok(said.is_ok_and(|said| said == expected))
+            })?;
+            wait_greeting(&inside, (visitor.address(), PORT), |said| {
+                said.client == public
+            })?;
+        }
+        Ok(())
+    })
+}
