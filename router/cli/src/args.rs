@@ -197,9 +197,9 @@ pub(super) enum Command {
     /// Manage network policies
     #[command(subcommand)]
     Policy(PolicyCommand),
-    /// Publish containers on a virtual IP (VIP), with failover
+    /// Publish containers on a host's address or a virtual IP
     Publish(Publish),
-    /// Give containers a fixed egress IP (SNAT), with failover
+    /// Let containers leave through a host or a virtual IP
     Egress(Egress),
     /// List the routed subnets, or approve that of a member
     Route(Route),
