@@ -1,4 +1,4 @@
-//! Weft's part of the host's firewall: the nftables tables of all features, and a diagnosis of
+//! Weft's part of the host's firewall: the nftables rules of all features, and a diagnosis of
 //! other programs' rules.
 //!
 //! ```text
@@ -8,8 +8,8 @@
 //! invalid           protects translated connections from packets that conntrack calls invalid
 //! latch             keeps what the rules forbid forbidden while a flush has removed them
 //! leaks             drops the packets for the overlay that a foreign route sends elsewhere
-//! tables            the list of Weft's tables, in the order in which they are written
-//! saved             copies of those tables in the host's saved ruleset
+//! parts             the list of all features' parts of the ruleset
+//! saved             copies of our tables in the host's saved ruleset
 //! diagnosis         finds the chains of other programs that drop Weft's packets
 //! io                reads and writes the tables, and deletes stale conntrack entries
 //! ```
@@ -22,5 +22,5 @@ mod invalid;
 pub(crate) mod io;
 pub(crate) mod latch;
 pub(crate) mod leaks;
+pub(crate) mod parts;
 mod saved;
-pub(crate) mod tables;

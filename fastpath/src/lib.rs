@@ -39,6 +39,7 @@
 //! - `checksum`, `uplink`, `names`: the IP checksum, uplink ports, and names
 //! - `pipeline`: all hooks, priorities, marks, labels and routing rules, in order
 //! - `tracked`: the difference between desired and observed objects
+//! - `ruleset`: assembles the rules of all features into two nftables tables
 //! - `io/`: netlink sockets, routes, `/proc/sys` and ioctls, for all features
 //! - `routing/`: routes and routing rules, and their one writer
 //! - `drops/`: the counters of dropped packets, by reason and by container
@@ -51,8 +52,8 @@
 //! - `vip/`: virtual IPs in the LAN, for ingress and egress
 //! - `subnets/`: subnet routes, and IP forwarding that is restricted to Weft's traffic
 //! - `policy/`: enforcement of network policies, also on the secondary interfaces of containers
-//! - `firewall/`: masquerade, anti-spoofing, the list of all nftables tables, and the diagnosis of
-//!   other firewalls
+//! - `firewall/`: masquerade, anti-spoofing, the list of all parts of the ruleset, and the
+//!   diagnosis of other firewalls
 //! - `host/`: host prerequisites: kernel support, sysctls, routes, and capacity in the kernel's
 //!   tables
 //! - `kernel/`: [`Fastpath`], which combines all features, and the monitors for changes by other
@@ -76,6 +77,7 @@ pub mod pipeline;
 pub mod policy;
 pub mod problem;
 mod routing;
+mod ruleset;
 mod subnets;
 mod tracked;
 pub mod uplink;
@@ -92,8 +94,8 @@ pub use firewall::io::{
 };
 pub use firewall::latch::Latch;
 pub use firewall::leaks::LeakFilter;
-pub use firewall::tables::{
-    OwnTable, Stage, leak_table, permits_tables, policy_tables, routing_tables, tables, vip_tables,
+pub use firewall::parts::{
+    Part, Ruleset, leak_part, permit_parts, policy_parts, routing_parts, vip_parts,
 };
 pub use host::Needs;
 pub use host::UnderlayAddress;

@@ -38,9 +38,13 @@ pub const GROUP: u32 = u32::from_be_bytes(*b"weft");
 /// The prefix of the names of all host veths.
 pub(crate) const HOST_VETH_PREFIX: &str = "wv";
 
-/// The purpose in the names of the latch's tables. Because of the underscore, Weft 0.1 does not
-/// remove them after a rollback. Without them, the tc filters would cut its containers off.
-pub(crate) const LATCH: &str = "_latch";
+/// The purpose in the names of the two tables that have nearly all rules, and the latch's marks.
+///
+/// Weft 0.2 keeps only those marks in tables of this name. After a rollback it replaces them last,
+/// when its own rules are in force, so nothing opens and no packet is lost. It would overwrite
+/// `weft-<bridge>` before it has restored the policies, and delete a table of any other name before
+/// it marks frames itself.
+pub(crate) const RULESET: &str = "_latch";
 
 /// The maximum length of an interface name, in bytes.
 const NAME_LIMIT: usize = 15;
@@ -315,8 +319,8 @@ fn fnv1a(bytes: &[u8]) -> u64 {
 ///
 /// `purpose` consists of lower-case ASCII letters and digits, and may be empty. The first hyphen
 /// therefore ends it, and no name belongs to two bridges. After a rollback, the older version of
-/// Weft recognises the newer one's tables by this pattern, and removes them. Only the latch's
-/// purpose does not fit the pattern.
+/// Weft recognises the newer one's tables by this pattern, and removes them. Only the
+/// ruleset's purpose does not fit the pattern.
 pub fn table_name(purpose: &str, bridge: &BridgeName) -> String {
     let name = format!("weft{purpose}-{bridge}");
     debug_assert!(
@@ -336,7 +340,7 @@ pub fn is_table_of(table: &str, bridge: &BridgeName) -> bool {
         let fits = purpose
             .chars()
             .all(|c| c.is_ascii_lowercase() || c.is_ascii_digit());
-        owner == bridge.as_str() && (fits || purpose == LATCH)
+        owner == bridge.as_str() && (fits || purpose == RULESET)
     })
 }
 

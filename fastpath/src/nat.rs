@@ -8,9 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use ipnet::{IpNet, Ipv4Net};
-use weft_nftables::{Family, Table, TableChange, TableId, Translation};
-
-use crate::names::{BridgeName, table_name};
+use weft_nftables::{Table, Translation};
 
 pub(crate) mod ephemeral;
 mod port;
@@ -22,9 +20,6 @@ pub(crate) use stale::Stale;
 
 /// The loopback addresses of IPv4.
 pub(crate) const LOOPBACK: IpNet = IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8));
-
-/// The name of the NAT table in log and error messages.
-const WHAT: &str = "host ports";
 
 /// The desired DNAT state of this host.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -77,16 +72,9 @@ impl Nat {
             .any(|one| one.to.is_ipv4() && one.address.is_none_or(|address| address.is_loopback()))
     }
 
-    /// Returns the changes that bring the NAT table in the kernel (`found`) to the desired state.
-    pub(crate) fn plan(&self, found: Option<&Table>) -> Vec<TableChange> {
-        let wanted = (*self != Self::default()).then(|| rules::table(self));
-        let count: usize = self
-            .containers
-            .values()
-            .map(|container| container.ports.len())
-            .sum();
-        let summary = format!("{count} published ports");
-        Table::plan(wanted.as_ref(), found, WHAT, &summary)
+    /// Builds its part of the ruleset.
+    pub(crate) fn table(&self) -> Option<Table> {
+        (*self != Self::default()).then(|| rules::table(self))
     }
 
     fn translations(&self) -> impl Iterator<Item = Translation> {
@@ -111,14 +99,5 @@ impl NatTarget {
                 to: SocketAddr::new(*own, *container),
             })
         })
-    }
-}
-
-/// Returns the family and the name of the table that belongs to this bridge.
-pub(crate) fn table_id(bridge: &BridgeName) -> TableId {
-    TableId {
-        family: Family::Inet,
-        name: table_name("ports", bridge),
-        what: WHAT,
     }
 }

@@ -5,41 +5,85 @@
 //! priorities order them only among each other.
 
 use weft_nftables::field::META_MARK;
-use weft_nftables::{Chain, Family, Hook, Label, Rule, RuleBuilder};
+use weft_nftables::{Chain, Family, Hook, Label, Rule, RuleBuilder, Table, TableId};
 
-use crate::names::{BridgeName, stable_hash};
+use crate::names::{BridgeName, RULESET, stable_hash, table_name};
 
-/// Where one of Weft's base chains is attached.
+/// One of Weft's tables in the bridge and IP families.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct OwnTable {
+    family: Family,
+    /// The purpose in its [name](table_name).
+    purpose: &'static str,
+    /// What messages call it.
+    pub(crate) what: &'static str,
+}
+
+/// The two tables that all features share.
+pub const PACKETS: OwnTable = OwnTable::new(Family::Inet, RULESET, "rules for packets");
+/// See [`PACKETS`].
+pub const FRAMES: OwnTable = OwnTable::new(Family::Bridge, RULESET, "rules for frames");
+/// It is written early in a boot, and is never locked.
+pub(crate) const AT_BOOT: OwnTable = OwnTable::new(Family::Inet, "leaks", "leak filter");
+/// These two are correct only while the router runs, so the kernel deletes them when it exits.
+pub(crate) const VIA_SLEEVE: OwnTable = OwnTable::new(Family::Inet, "viasleeve", "VIP ingress");
+pub(crate) const UNKNOWN: OwnTable = OwnTable::new(
+    Family::Bridge,
+    "unknown",
+    "filter for new ports of Docker's gateway bridge",
+);
+/// All of them.
+pub const TABLES: [OwnTable; 5] = [AT_BOOT, VIA_SLEEVE, UNKNOWN, FRAMES, PACKETS];
+
+/// A base chain. It holds only jumps to its stages, so a host has it only if it has one of these.
 #[derive(Debug, Clone, Copy)]
 pub struct BaseChain {
-    /// The family of its table.
-    pub family: Family,
-    /// The purpose in its [table's name](crate::names::table_name).
-    pub table: &'static str,
+    /// Its table.
+    pub table: OwnTable,
+    /// Its name.
+    pub name: &'static str,
     /// Its hook.
     pub hook: Hook,
     /// `filter`, `nat` or `route`.
     pub kind: &'static str,
     /// Lower priorities run first.
     pub priority: i32,
+    /// Whether a packet with the latch's mark skips all stages: a bridged frame, or its VXLAN.
+    pub(crate) skips_judged: bool,
+    /// Its stages, in the order in which they run.
+    pub stages: &'static [Stage],
+}
+
+/// A chain by which a base chain enters the rules of one feature. The `ruleset` module says more.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Stage {
+    pub(crate) table: OwnTable,
+    /// The chain's name in the kernel. Up to a slash, it is the prefix of the feature's part.
+    pub name: &'static str,
     /// What it does.
     pub summary: &'static str,
 }
 
 macro_rules! base_chains {
-    ($($name:ident = $family:ident $table:literal, $hook:ident $kind:ident $priority:literal,
-        $summary:literal;)+) => {
-        $(pub(crate) const $name: BaseChain = BaseChain {
-            family: Family::$family,
+    ($($table:ident $name:literal = $hook:ident $kind:ident $priority:literal
+        $(skips_judged $skips:literal)? { $($stage:ident = $chain:literal, $summary:literal;)+ })+
+    ) => {
+        $($(pub(crate) const $stage: Stage = Stage {
             table: $table,
+            name: $chain,
+            summary: $summary,
+        };)+)+
+
+        /// The base chains of the bridge and IP families.
+        pub const BASE_CHAINS: &[BaseChain] = &[$(BaseChain {
+            table: $table,
+            name: $name,
             hook: Hook::$hook,
             kind: stringify!($kind),
             priority: $priority,
-            summary: $summary,
-        };)+
-
-        /// The base chains of the bridge and IP families.
-        pub const BASE_CHAINS: &[BaseChain] = &[$($name),+];
+            skips_judged: false $(|| $skips)?,
+            stages: &[$($stage),+],
+        }),+];
     };
 }
 
@@ -59,133 +103,154 @@ pub const NATIVE_PRIORITY: i32 = 0;
 pub(crate) const NATIVE_ARRIVE: u32 = 0;
 pub(crate) const NATIVE_LEAVE: u32 = 1;
 
+// Each base chain costs every packet on its hook some 300 instructions. Add a stage instead, unless
+// the rules must run on the other side of conntrack, NAT or another program.
 base_chains! {
-    // A frame arrives on a port of a bridge. These chains run before `br_netfilter` (priority -1
-    // or 0), which may divert it to the IP stack.
-    PORTS_IN = Bridge "", Prerouting filter -300,
-        "Anti-spoofing and rate limits; marks frames from the overlay for this host";
-    SECONDARY_FRAMES = Bridge "other", Prerouting filter -300,
-        "Checks containers' ports on other bridges";
-    UNKNOWN_PORTS = Bridge "unknown", Prerouting filter -300,
-        "Checks the ports on Docker's gateway bridge that the router has not found yet";
-    PERMITS_IN = Bridge "permit", Prerouting filter -290,
-        "Silences containers whose policies are not in effect yet";
-    POLICY_FRAMES_IN = Bridge "policy", Prerouting filter -200,
-        "Policies for frames on containers' other ports";
-    LATCH_UNICAST = Bridge "_latch", Prerouting filter 400,
-        "With `br_netfilter`, marks frames to the bridge's address, which DNAT may divert";
-    PORTS_TO_HOST = Bridge "", Input filter -300,
-        "Limits DNS queries, and drops link-local frames";
-    LATCH_ARRIVAL = Bridge "_latch", Input filter 400,
-        "Marks frames for this host, which the bridge's tc filter would otherwise drop";
-    POLICY_FRAMES = Bridge "policy", Forward filter -200,
-        "Policies for broadcasts and for frames that are not IP";
+    // A frame arrives on a port of a bridge. `br_netfilter` (priority -1 or 0) may divert it to the
+    // IP stack.
+    FRAMES "filter-prerouting" = Prerouting filter -300 {
+        PORTS_IN = "ports/prerouting",
+            "Anti-spoofing and rate limits; marks frames from the overlay for this host";
+        SECONDARY_FRAMES = "other/prerouting", "Checks containers' ports on other bridges";
+        PERMITS_IN = "permit/prerouting",
+            "Silences containers whose policies are not in effect yet";
+        POLICY_FRAMES_IN = "prerouting", "Policies for frames on containers' other ports";
+    }
+    UNKNOWN "filter-prerouting" = Prerouting filter -300 {
+        UNKNOWN_PORTS = "prerouting",
+            "Checks the ports on Docker's gateway bridge that the router has not found yet";
+    }
+    FRAMES "filter-prerouting-late" = Prerouting filter 400 {
+        LATCH_UNICAST = "latch/prerouting",
+            "With `br_netfilter`, marks frames to the bridge's address, which DNAT may divert";
+    }
+    FRAMES "filter-input" = Input filter 400 {
+        PORTS_TO_HOST = "ports/input", "Limits DNS queries, and drops link-local frames";
+        LATCH_ARRIVAL = "latch/input",
+            "Marks frames for this host, which the bridge's tc filter would otherwise drop";
+    }
+    FRAMES "filter-forward" = Forward filter -200 {
+        POLICY_FRAMES = "forward", "Policies for broadcasts and for frames that are not IP";
+    }
 
     // A packet enters the IP stack. Conntrack has priority -200, and ordinary DNAT has -100.
-    LATCH_UNMARK = Inet "_latch", Prerouting filter -450,
-        "Without `br_netfilter`, clears that mark";
-    FILTER_PREROUTING = Inet "", Prerouting filter -300,
-        "Drops loopback addresses from containers, and containers' addresses from NICs";
-    SECONDARY_PACKETS = Inet "other", Prerouting filter -300,
-        "Keeps containers' other interfaces from the mesh ports";
-    GATEWAY_PERMITS_IN = Inet "permit", Prerouting filter -290,
-        "Permits, by address on Docker's gateway bridge";
-    CONNTRACK_LIMITS = Inet "limits", Prerouting filter -190,
-        "Limits each container's conntrack entries";
-    OVERLAY_LABEL = Inet "", Prerouting filter -180,
-        "Turns the mark of the overlay into a label; closes an unexposed host before DNAT";
-    RESERVED_IN = Inet "ports", Prerouting nat -199,
-        "Keeps all other DNAT off the router's ports";
-    SLEEVE_VIPS_IN = Inet "viasleeve", Prerouting nat -102,
-        "DNAT from VIPs to all backends, while the router runs";
-    VIPS_IN = Inet "published", Prerouting nat -101,
-        "DNAT from VIPs, before other programs' ports on all addresses";
-    HOST_PORTS_IN = Inet "ports", Prerouting nat -99,
-        "DNAT from published ports, after kube-proxy's services";
-    EGRESS_MARK = Inet "egress", Prerouting filter -90,
-        "Marks packets for the owner of their egress IP";
-    ROUTE_MARK = Inet "subnets", Prerouting filter -89,
-        "Marks packets for their announcer, which overrides an egress IP";
+    PACKETS "filter-prerouting" = Prerouting filter -310 {
+        FILTER_PREROUTING = "boundary/prerouting",
+            "Drops loopback addresses from containers, and containers' addresses from NICs";
+        SECONDARY_PACKETS = "other/prerouting",
+            "Keeps containers' other interfaces from the mesh ports";
+        GATEWAY_PERMITS_IN = "permit/prerouting", "Permits, by address on Docker's gateway bridge";
+        LATCH_UNMARK = "latch/prerouting", "Without `br_netfilter`, clears the latch's mark";
+    }
+    PACKETS "filter-prerouting-tracked" = Prerouting filter -180 {
+        CONNTRACK_LIMITS = "limits/prerouting", "Limits each container's conntrack entries";
+        OVERLAY_LABEL = "boundary/origin",
+            "Turns the mark of the overlay into a label; closes an unexposed host before DNAT";
+    }
+    VIA_SLEEVE "nat-prerouting" = Prerouting nat -199 {
+        SLEEVE_VIPS_IN = "prerouting", "DNAT from VIPs to all backends, while the router runs";
+    }
+    PACKETS "nat-prerouting" = Prerouting nat -198 {
+        RESERVED_IN = "hostports/reserved-in", "Keeps all other DNAT off the router's ports";
+        VIPS_IN = "published/prerouting",
+            "DNAT from VIPs, before other programs' ports on all addresses";
+    }
+    PACKETS "nat-prerouting-late" = Prerouting nat -99 {
+        HOST_PORTS_IN = "hostports/prerouting",
+            "DNAT from published ports, after kube-proxy's services";
+    }
+    PACKETS "filter-prerouting-late" = Prerouting filter -90 {
+        EGRESS_MARK = "egress/prerouting", "Marks packets for the owner of their egress IP";
+        ROUTE_MARK = "subnets/prerouting",
+            "Marks packets for their announcer, which overrides an egress IP";
+    }
 
-    // It is for this host.
-    FILTER_INPUT = Inet "", Input filter -300,
-        "Admits VXLAN only from peers; closes the mesh ports and an unexposed host to containers";
-    CLOSED_VIPS = Inet "published", Input filter 0,
-        "Closes the ports of a VIP that are not published";
-    POLICY_INPUT = Inet "policy", Input filter 0,
-        "Policies for containers' addresses on other bridges";
-    POLICY_TO_HOST = Inet "policy", Input filter 110,
-        "Egress policies towards the host, after IPVS has taken its services at 99";
-    LATCH_INPUT = Inet "_latch", Input filter 400,
-        "Clears the mark of a frame for this host, or drops it during a flush";
+    // It is for this host. IPVS takes its services at 99.
+    PACKETS "filter-input" = Input filter -300 {
+        FILTER_INPUT = "boundary/input",
+            "Admits VXLAN only from peers; closes the mesh ports and an unexposed host";
+        CLOSED_VIPS = "published/input", "Closes the ports of a VIP that are not published";
+        POLICY_INPUT = "input", "Policies for containers' addresses on other bridges";
+    }
+    PACKETS "filter-input-late" = Input filter 110 {
+        POLICY_TO_HOST = "to-host", "Egress policies towards the host, after IPVS";
+        LATCH_INPUT = "latch/input",
+            "Clears the mark of a frame for this host, or drops it during a flush";
+    }
 
     // Or it is forwarded.
-    FILTER_FORWARD = Inet "", Forward filter -300,
-        "Decides what enters and leaves the overlay through this host";
-    POLICY_FORWARD = Inet "policy", Forward filter 0,
-        "Network policies";
-    NOT_A_ROUTER = Inet "forwarding", Forward filter 0,
-        "Forwards nothing between NICs while `ip_forward` is 0";
-    ROUTE_FORWARD = Inet "subnets", Forward filter 0,
-        "Keeps this host's subnets on their own NICs";
+    PACKETS "filter-forward" = Forward filter -300 {
+        FILTER_FORWARD = "boundary/forward",
+            "Decides what enters and leaves the overlay through this host";
+        POLICY_FORWARD = "forward", "Network policies";
+        NOT_A_ROUTER = "forwarding/forward",
+            "Forwards nothing between NICs while `ip_forward` is 0";
+        ROUTE_FORWARD = "subnets/forward", "Keeps this host's subnets on their own NICs";
+    }
 
     // Or this host sends it.
-    FILTER_OUTPUT = Inet "", Output filter -300,
-        "Keeps this host's programs from forging a source address";
-    HIDDEN_OUTPUT = Inet "", Output filter -150,
-        "Refuses new connections from one unexposed host to another";
-    RESERVED_OUT = Inet "ports", Output nat -199,
-        "Keeps all other DNAT off the mesh ports";
-    SLEEVE_VIPS_OUT = Inet "viasleeve", Output nat -102,
-        "DNAT from VIPs to all backends, while the router runs";
-    VIPS_OUT = Inet "published", Output nat -101,
-        "DNAT from VIPs";
-    HOST_PORTS_OUT = Inet "ports", Output nat -99,
-        "DNAT from published ports";
-    ROUTE_REPLIES = Inet "subnets", Output route -89,
-        "Returns replies the way their connection came";
-    POLICY_OUTPUT = Inet "policy", Output filter 0,
-        "Policies for what the host and IPVS send";
-    EGRESS_REDIRECTS = Inet "egress", Output filter 0,
-        "Suppresses ICMP redirects to containers";
-    NIC_REDIRECTS = Inet "forwarding", Output filter 0,
-        "Suppresses ICMP redirects on NICs";
+    VIA_SLEEVE "nat-output" = Output nat -199 {
+        SLEEVE_VIPS_OUT = "output", "DNAT from VIPs to all backends, while the router runs";
+    }
+    PACKETS "nat-output" = Output nat -198 {
+        RESERVED_OUT = "hostports/reserved-out", "Keeps all other DNAT off the mesh ports";
+        VIPS_OUT = "published/output", "DNAT from VIPs";
+    }
+    PACKETS "nat-output-late" = Output nat -99 {
+        HOST_PORTS_OUT = "hostports/output", "DNAT from published ports";
+    }
+    PACKETS "route-output" = Output route -89 skips_judged true {
+        FILTER_OUTPUT = "boundary/output",
+            "Keeps this host's programs from forging a source address";
+        HIDDEN_OUTPUT = "boundary/dialling",
+            "Refuses new connections from one unexposed host to another";
+        ROUTE_REPLIES = "subnets/own-replies", "Returns replies the way their connection came";
+        POLICY_OUTPUT = "output", "Policies for what the host and IPVS send";
+        EGRESS_REDIRECTS = "egress/output", "Suppresses ICMP redirects to containers";
+        NIC_REDIRECTS = "forwarding/output", "Suppresses ICMP redirects on NICs";
+    }
 
     // It leaves the IP stack. Ordinary SNAT has priority 100.
-    FILTER_POSTROUTING = Inet "", Postrouting filter -300,
-        "With a secret, keeps sent and routed VXLAN on the interfaces with a trusted address";
-    GATEWAY_PERMITS_OUT = Inet "permit", Postrouting filter -290,
-        "Permits, by address on Docker's gateway bridge";
-    LEAKS = Inet "leaks", Postrouting filter -10,
-        "With a secret, drops packets for containers that a foreign route sends elsewhere";
-    INVALID = Inet "invalid", Postrouting filter 0,
-        "Drops invalid packets, which NAT cannot translate";
-    ROUTE_SNAT = Inet "subnets", Postrouting nat 98,
-        "Masquerades towards routed subnets";
-    EGRESS_SNAT = Inet "egress", Postrouting nat 99,
-        "SNAT to an egress IP";
-    VIP_SNAT = Inet "published", Postrouting nat 99,
-        "SNAT of a VIP's clients to this host's SNAT address; masquerades hairpin connections";
-    HOST_PORT_HAIRPIN = Inet "ports", Postrouting nat 100,
-        "Masquerades hairpin connections to published ports";
-    MASQUERADE4 = Ipv4 "", Postrouting nat 100,
-        "Masquerades between containers and external networks";
-    MASQUERADE6 = Ipv6 "", Postrouting nat 100,
-        "The same for IPv6";
-    EGRESS_UNMARK = Inet "egress", Postrouting filter 110,
-        "Clears the mark, which would also route the VXLAN packet";
-    ROUTE_UNMARK = Inet "subnets", Postrouting filter 110,
-        "The same, and drops replies that have no route into the overlay";
-    LATCH_BRIDGE = Inet "_latch", Postrouting filter 400,
-        "Marks packets for the bridge, which its tc filter would otherwise drop";
+    AT_BOOT "filter-postrouting" = Postrouting filter -10 {
+        LEAKS = "postrouting",
+            "With a secret, drops packets for containers that a foreign route sends elsewhere";
+    }
+    PACKETS "filter-postrouting" = Postrouting filter 0 {
+        FILTER_POSTROUTING = "boundary/postrouting",
+            "With a secret, keeps sent and routed VXLAN on the interfaces with a trusted address";
+        GATEWAY_PERMITS_OUT = "permit/postrouting",
+            "Permits, by address on Docker's gateway bridge";
+        INVALID = "invalid/postrouting", "Drops invalid packets, which NAT cannot translate";
+    }
+    PACKETS "nat-postrouting" = Postrouting nat 99 {
+        ROUTE_SNAT = "subnets/postrouting", "Masquerades towards routed subnets";
+        EGRESS_SNAT = "egress/postrouting", "SNAT to an egress IP";
+        VIP_SNAT = "published/postrouting",
+            "SNAT of a VIP's clients to this host's SNAT address; masquerades hairpin connections";
+    }
+    PACKETS "nat-postrouting-late" = Postrouting nat 100 {
+        HOST_PORT_HAIRPIN = "hostports/postrouting",
+            "Masquerades hairpin connections to published ports";
+        MASQUERADE = "masquerade/postrouting",
+            "Masquerades between containers and external networks";
+    }
+    PACKETS "filter-postrouting-late" = Postrouting filter 400 skips_judged true {
+        EGRESS_UNMARK = "egress/unmark",
+            "Clears the mark, which would also route the VXLAN packet";
+        ROUTE_UNMARK = "subnets/unmark",
+            "The same, and drops replies that have no route into the overlay";
+        LATCH_BRIDGE = "latch/postrouting",
+            "Marks packets for the bridge, which its tc filter would otherwise drop";
+    }
 
     // A frame leaves by a port of a bridge.
-    PORTS_OUT = Bridge "", Postrouting filter -300,
-        "Keeps flooded frames from the wrong ports";
-    PERMITS_OUT = Bridge "permit", Postrouting filter -290,
-        "Delivers nothing to containers whose policies are not in effect yet";
-    LATCH_PORTS = Bridge "_latch", Postrouting filter 400,
-        "Marks frames that the port's tc filter would otherwise drop";
+    FRAMES "filter-postrouting" = Postrouting filter 400 {
+        PORTS_OUT = "ports/postrouting", "Keeps flooded frames from the wrong ports";
+        PERMITS_OUT = "permit/postrouting",
+            "Delivers nothing to containers whose policies are not in effect yet";
+        LATCH_PORTS = "latch/postrouting",
+            "Marks frames that the port's tc filter would otherwise drop";
+    }
 }
 
 /// The priority of Weft's tc filters.
@@ -234,10 +299,43 @@ numbers! {
     MIDSTREAM = Label(127), "Policies picked it up in mid-stream";
 }
 
-impl BaseChain {
-    /// Returns the chain with these rules, and the policy `accept`.
-    pub(crate) fn with(self, rules: Vec<Rule>) -> Chain {
-        self.hook.chain(self.kind, self.priority, rules)
+impl OwnTable {
+    const fn new(family: Family, purpose: &'static str, what: &'static str) -> Self {
+        Self {
+            family,
+            purpose,
+            what,
+        }
+    }
+
+    /// Returns its family and name for a bridge.
+    pub fn id(self, bridge: &BridgeName) -> TableId {
+        TableId {
+            family: self.family,
+            name: table_name(self.purpose, bridge),
+            what: self.what,
+        }
+    }
+
+    pub(crate) fn base_chains(self) -> impl Iterator<Item = &'static BaseChain> {
+        BASE_CHAINS.iter().filter(move |chain| chain.table == self)
+    }
+}
+
+impl Stage {
+    /// Returns the prefix of all names in its part, with the slash.
+    pub(crate) fn prefix(self) -> &'static str {
+        &self.name[..self.name.find('/').map_or(0, |slash| slash + 1)]
+    }
+
+    /// Returns the name that its feature uses for the chain.
+    pub(crate) fn chain(self) -> &'static str {
+        &self.name[self.prefix().len()..]
+    }
+
+    /// Gives a part this stage, with these rules.
+    pub(crate) fn add_to(self, part: &mut Table, rules: Vec<Rule>) {
+        part.add_chain(self.chain(), Chain::regular(rules));
     }
 }
 
@@ -291,7 +389,7 @@ mod tests {
 
     #[test]
     fn the_chains_of_a_hook_are_listed_in_the_order_in_which_they_run() {
-        let place = |chain: &BaseChain| (chain.family == Family::Bridge, chain.hook);
+        let place = |chain: &BaseChain| (chain.table.family == Family::Bridge, chain.hook);
         let turn = |chain: &BaseChain| match (chain.kind, chain.hook) {
             ("nat", Hook::Postrouting) => (100, chain.priority),
             ("nat", _) => (-100, chain.priority),
@@ -300,5 +398,6 @@ mod tests {
         for chains in BASE_CHAINS.chunk_by(|one, other| place(one) == place(other)) {
             assert!(chains.is_sorted_by_key(turn), "{chains:#?}");
         }
+        assert!(BASE_CHAINS.len() <= 24, "every packet pays for each");
     }
 }

@@ -1,9 +1,9 @@
 //! Enforces network policies for the containers of this host, with nftables.
 //!
-//! This module compiles the policies that `weft-policy` has resolved into two tables named
-//! `weftpolicy-<bridge>`, which exist only while there is something to enforce. The `inet` table
-//! dispatches each packet to the chains of its client and its server (see `chains`). The `bridge`
-//! table drops frames that the `inet` table cannot evaluate (see `frames`). A third table closes
+//! This module compiles the policies that `weft-policy` has resolved into two parts of the
+//! ruleset, which exist only while there is something to enforce. That in the `inet` table
+//! dispatches each packet to the chains of its client and its server (see `chains`). That in the
+//! `bridge` table drops frames that the other cannot evaluate (see `frames`). A third part closes
 //! the port of every container that has no permit (see `permits` and `gateway`).
 //!
 //! A container is *isolated* if a network policy selects it. It gets its *permit* once its
@@ -71,14 +71,12 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use weft_nftables::field::{Field, TH_DPORT, TH_SPORT};
-use weft_nftables::{
-    Chain, Element, Family, IpVersion, Rule, RuleBuilder, Set, Table, TableChange, TableId, state,
-};
+use weft_nftables::{Chain, Element, IpVersion, Rule, RuleBuilder, Set, Table, state};
 use weft_policy::{Direction, Policies};
 
 use crate::drops::with_counters;
-use crate::names::{BridgeName, table_name};
-use crate::pipeline;
+use crate::names::BridgeName;
+use crate::{pipeline, ruleset};
 pub use marks::Marks;
 use networks::Layout;
 pub use networks::{HostNetworks, PrivatePort};
@@ -106,9 +104,6 @@ pub(crate) mod secondary;
 /// collide with a user's policy, whose name has no spaces.
 pub const VIP_EXEMPTION: &str = "published port ";
 
-const PACKETS: &str = "network policies";
-const FRAMES: &str = "network policies for broadcasts";
-const FORWARD: &str = "forward";
 const EVALUATE: &str = "evaluate";
 const BRIDGES: &str = "bridges";
 
@@ -140,8 +135,6 @@ pub struct Enforcement {
     restricted: BTreeSet<String>,
     /// The sets of the private networks.
     layout: Arc<Layout>,
-    /// The number of policies, for log messages.
-    policies: usize,
     bridge: BridgeName,
     marks: Marks,
     /// The permits; `None` if containers need none.
@@ -245,7 +238,6 @@ impl Enforcement {
             restricted: isolated.iter().chain(private).cloned().collect(),
             isolated,
             layout: Arc::new(layout),
-            policies: policies.policies.len(),
             bridge: bridge.clone(),
             marks: marks.clone(),
             ..Self::default()
@@ -353,6 +345,7 @@ impl Enforcement {
     /// if there is nothing to enforce.
     pub fn packets_to_write(&self) -> Option<Table> {
         let packets = self.packets.as_ref()?;
+        self.marks.renew();
         Some(self.marks.add_to(packets, &self.bridge))
     }
 
@@ -372,99 +365,54 @@ impl Enforcement {
         self.isolated.len()
     }
 
-    /// Returns the changes that bring the `inet` table to the desired state; none if it is up to
-    /// date.
-    pub(crate) fn plan_packets(&self, found: Option<&Table>) -> Vec<TableChange> {
-        // Compare before calling `packets_to_write`: it takes a new mark each time, so its table
-        // would always differ from `found`.
-        if let Some(wanted) = &self.packets
-            && let Some(found) = found
-            && self.marks.is_written(found, wanted, &self.bridge)
-        {
-            return Vec::new();
+    /// Returns the `inet` part. It keeps its conntrack mark only if the table in the kernel has it
+    /// already.
+    pub(crate) fn packets_part(&self, found: Option<&Table>) -> Option<Table> {
+        let part = self.marks.add_to(self.packets.as_ref()?, &self.bridge);
+        let parts = vec![(pipeline::POLICY_FORWARD, Some(part.clone()))];
+        if ruleset::plan(pipeline::PACKETS, parts, found).is_empty() {
+            return Some(part);
         }
-        self.plan(self.packets_to_write().as_ref(), found, PACKETS)
+        self.packets_to_write()
     }
 
-    /// Returns the changes that bring the `bridge` table to the desired state; none if it is up to
-    /// date.
-    pub(crate) fn plan_frames(&self, found: Option<&Table>) -> Vec<TableChange> {
-        if self.keeps_frames {
-            return Vec::new();
-        }
-        self.plan(self.frames.as_ref(), found, FRAMES)
+    /// Returns the `bridge` part.
+    pub(crate) fn frames_part(&self) -> Option<Table> {
+        self.frames.clone()
     }
 
-    /// Returns the changes that bring the table of permits to the desired state, as far as `grant`
-    /// allows.
-    pub(crate) fn plan_permits(
+    /// Returns the part with the permits of ports, as far as `grant` allows.
+    pub(crate) fn permits_part(
         &self,
         bridge: &BridgeName,
         grant: Grant,
         found: Option<&Table>,
-    ) -> Vec<TableChange> {
-        if self.is_inherited {
-            return Vec::new();
-        }
-        permits::plan(
-            self.permits.as_ref(),
+    ) -> Option<Table> {
+        let wanted = self.permits.as_ref()?;
+        let found = ruleset::part(found, pipeline::PERMITS_IN);
+        Some(permits::table(
+            wanted,
             &self.restricted,
             grant,
             bridge,
-            found,
-        )
+            found.as_ref(),
+        ))
     }
 
-    /// Returns the changes that bring the permits on Docker's gateway bridge to the desired state,
-    /// as far as `grant` allows.
-    pub(crate) fn plan_gateway(&self, grant: Grant, found: Option<&Table>) -> Vec<TableChange> {
-        if self.is_inherited {
-            return Vec::new();
-        }
-        let wanted = self
-            .permits
-            .as_ref()
-            .and_then(|permits| permits.gateway.as_ref());
-        gateway::plan(wanted, &self.restricted, grant, found)
-    }
-
-    fn plan(
-        &self,
-        wanted: Option<&Table>,
-        found: Option<&Table>,
-        what: &'static str,
-    ) -> Vec<TableChange> {
-        if self.is_inherited {
-            return Vec::new();
-        }
-        let summary = format!(
-            "{} policies isolate {} containers here",
-            self.policies,
-            self.count()
-        );
-        Table::plan_parts(wanted, found, what, &summary)
+    /// Returns the part with the permits on Docker's gateway bridge, as far as `grant` allows.
+    pub(crate) fn gateway_part(&self, grant: Grant, found: Option<&Table>) -> Option<Table> {
+        let wanted = self.permits.as_ref()?.gateway.as_ref()?;
+        let found = ruleset::part(found, pipeline::GATEWAY_PERMITS_IN);
+        Some(gateway::part(
+            wanted,
+            &self.restricted,
+            grant,
+            found.as_ref(),
+        ))
     }
 }
 
-/// Identifies the `inet` table.
-pub(crate) fn packets_table_id(bridge: &BridgeName) -> TableId {
-    TableId {
-        family: Family::Inet,
-        name: table_name("policy", bridge),
-        what: PACKETS,
-    }
-}
-
-/// Identifies the `bridge` table.
-pub(crate) fn frames_table_id(bridge: &BridgeName) -> TableId {
-    TableId {
-        family: Family::Bridge,
-        what: FRAMES,
-        ..packets_table_id(bridge)
-    }
-}
-
-/// Builds the `inet` table by adding the base chains, maps and sets to `table`, which holds the
+/// Builds the `inet` table by adding the stages, maps and sets to `table`, which holds the
 /// per-container chains.
 fn packets_table(
     bridge: &BridgeName,
@@ -482,7 +430,7 @@ fn packets_table(
     ];
     forward.extend(aliases::add_to(&mut table, members));
     forward.push(Rule::new("no cached verdict").jump(EVALUATE));
-    table.add_chain(FORWARD, pipeline::POLICY_FORWARD.with(forward));
+    pipeline::POLICY_FORWARD.add_to(&mut table, forward);
     table.add_set(BRIDGES, bridges(bridge, isolated));
 
     table.add_chain(EVALUATE, Chain::regular(evaluate()));
@@ -517,7 +465,7 @@ fn packets_table(
         );
     }
     output.extend(ipvs_rules());
-    table.add_chain("output", pipeline::POLICY_OUTPUT.with(output));
+    pipeline::POLICY_OUTPUT.add_to(&mut table, output);
     with_counters(table)
 }
 
@@ -637,10 +585,6 @@ fn itself(isolated: &[Isolated<'_>], ip: IpVersion) -> Set {
 /// because IPVS sends them through the `forward` hook.
 fn ipvs_rules() -> Vec<Rule> {
     vec![
-        // A VXLAN packet has the mark of its frame. This spares it the route lookup below.
-        Rule::new("a frame in VXLAN")
-            .mark(pipeline::MARK_JUDGED)
-            .accept(),
         Rule::new("from this host").fib_saddr_local().accept(),
         Rule::new("forwarded by IPVS")
             .with(is_from_client)

@@ -53,7 +53,7 @@ pub enum Component {
     LeakFilter,
     /// The routes and routing rules that do the same.
     LeakRoutes,
-    /// The nftables tables of the latch.
+    /// The nftables rules of the latch.
     Latch,
     /// Our tc filters.
     Filters,

@@ -161,7 +161,7 @@ impl SubnetRoutes {
         targets.into_keys().collect()
     }
 
-    fn prefixes(&self) -> impl Iterator<Item = IpNet> {
+    pub(crate) fn prefixes(&self) -> impl Iterator<Item = IpNet> {
         self.routes.keys().chain(self.own.keys()).copied()
     }
 

@@ -835,8 +835,7 @@ impl Parts {
             remotes,
             native: native(config, me, resources.fastpath.native.neighbours()),
         };
-        if let Some(reason) =
-            reconciler::disable_unguarded_vxlan(&mut resources.fastpath, &mut desired)
+        if let Some(reason) = reconciler::disable_unguarded_vxlan(&resources.fastpath, &mut desired)
         {
             node.handle_no_fastpath(reason, clock::now());
         }

@@ -89,7 +89,7 @@ echo "ok      without routers, no ping is lost"
 
 on 1 ip link delete wg0
 [ "$(answered) $(leaked)" = "0 0" ]
-on 1 nft delete table inet weft-weft
+on 1 nft flush chain inet weft_latch-weft boundary/postrouting
 answered >/dev/null
 [ "$(leaked)" -gt 0 ]
 echo "ok      without the tunnel too, the source filter keeps frames off the NIC"

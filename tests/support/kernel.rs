@@ -182,7 +182,7 @@ pub fn vni(netns: &Netns, device: &str) -> Result<u32> {
 /// # Errors
 /// When `nft` fails.
 pub fn port_drops(netns: &Netns) -> Result<BTreeMap<String, u64>> {
-    let shown = nft(netns, "list table bridge weft-weft\n")?;
+    let shown = nft(netns, "list table bridge weft_latch-weft\n")?;
     let mut dropped = BTreeMap::new();
     for line in shown.lines() {
         let packets = line

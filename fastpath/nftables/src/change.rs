@@ -8,7 +8,7 @@ use std::fmt;
 use crate::elements::Elements;
 use crate::table::{Chain, Set, Table};
 
-/// Maximum number of set elements listed in a log message.
+/// Maximum number of set elements or chains listed in a log message.
 const SHOWN: usize = 8;
 
 /// A change to a table.
@@ -91,13 +91,17 @@ impl fmt::Display for TableChange {
                 what,
                 set,
                 elements,
-            } => write!(f, "{what}: add to {set}: {}", Abbreviated(elements)),
+            } => write!(f, "{what}: add to {set}: {}", abbreviated(elements.iter())),
             Self::Remove {
                 what,
                 set,
                 elements,
             } => {
-                write!(f, "{what}: remove from {set}: {}", Abbreviated(elements))
+                write!(
+                    f,
+                    "{what}: remove from {set}: {}",
+                    abbreviated(elements.iter())
+                )
             }
             Self::Extend { what, chains, sets } => {
                 write!(
@@ -107,7 +111,9 @@ impl fmt::Display for TableChange {
                     sets.len()
                 )
             }
-            Self::Rewrite { what, chains } => write!(f, "{what}: rewrite {} chains", chains.len()),
+            Self::Rewrite { what, chains } => {
+                write!(f, "{what}: rewrite {}", abbreviated(chains.keys()))
+            }
             Self::Shrink { what, chains, sets } => {
                 write!(
                     f,
@@ -170,7 +176,24 @@ pub(crate) fn transactions(changes: &[TableChange]) -> [Vec<TableChange>; 3] {
                     });
                 }
             }
-            TableChange::Extend { .. } => before.push(change),
+            TableChange::Extend {
+                what,
+                mut chains,
+                sets,
+            } => {
+                let hooked = chains.extract_if(.., |_, chain| chain.base.is_some());
+                let hooked = BTreeMap::from_iter(hooked);
+                if !chains.is_empty() || !sets.is_empty() {
+                    before.push(TableChange::Extend { what, chains, sets });
+                }
+                if !hooked.is_empty() {
+                    now.push(TableChange::Extend {
+                        what,
+                        chains: hooked,
+                        sets: BTreeMap::new(),
+                    });
+                }
+            }
             TableChange::Shrink { .. } => after.push(change),
             TableChange::Replace { .. }
             | TableChange::Add { .. }
@@ -182,18 +205,13 @@ pub(crate) fn transactions(changes: &[TableChange]) -> [Vec<TableChange>; 3] {
     [before, now, after]
 }
 
-/// Displays the first [`SHOWN`] elements and a count of the rest.
-struct Abbreviated<'a>(&'a Elements);
-
-impl fmt::Display for Abbreviated<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (at, element) in self.0.iter().take(SHOWN).enumerate() {
-            write!(f, "{}{element}", if at == 0 { "" } else { ", " })?;
-        }
-        match self.0.iter().skip(SHOWN).count() {
-            0 => Ok(()),
-            more => write!(f, " and {more} more"),
-        }
+/// Lists the first [`SHOWN`] items, and counts the rest.
+fn abbreviated(mut items: impl Iterator<Item = impl fmt::Display>) -> String {
+    let shown = items.by_ref().take(SHOWN).map(|item| item.to_string());
+    let shown = Vec::from_iter(shown).join(", ");
+    match items.count() {
+        0 => shown,
+        more => format!("{shown} and {more} more"),
     }
 }
 

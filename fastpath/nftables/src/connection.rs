@@ -22,8 +22,9 @@ use crate::uapi::{
 use crate::wire::Attributes;
 
 /// Maximum number of read-and-apply rounds before [`Connection::converge`] gives up. Success takes
-/// a last round that finds nothing to change, so this allows for two failed or reverted writes.
-const ROUNDS: usize = 4;
+/// a last round that finds nothing to change, and a plan may need two rounds, so this allows for
+/// two failed or reverted writes.
+const ROUNDS: usize = 5;
 /// `NFT_TABLE_F_OWNER` (Linux 5.12): only one socket can change the table, which is deleted when
 /// that socket closes.
 const FLAG_OWNER: u32 = 2;
@@ -85,6 +86,7 @@ impl Session {
             seen: None,
             revisions: self.revisions.clone(),
             protection: 0,
+            wanted: None,
         }
     }
 }
@@ -101,6 +103,8 @@ pub struct Connection {
     /// The flags of [`PROTECTED`] that the table had when it was last read or written. Plans do not
     /// see them.
     protection: u32,
+    /// Those that [`Self::protect`] has asked for. A table that is written anew gets them at once.
+    wanted: Option<u32>,
 }
 
 impl Connection {
@@ -137,28 +141,50 @@ impl Connection {
         &mut self,
         plan: impl Fn(Option<&Table>) -> Vec<TableChange>,
     ) -> Result<Vec<TableChange>, Error> {
+        Self::converge_together(&mut [self], |_, found| plan(found))
+    }
+
+    /// Like [`Self::converge`] for several tables of one [`Session`]. In each round, all changes
+    /// that affect traffic take effect in one transaction.
+    ///
+    /// # Errors
+    /// As [`Self::converge`]. The error names the first changed table, whichever was at fault.
+    pub fn converge_together(
+        tables: &mut [&mut Self],
+        plan: impl Fn(&TableId, Option<&Table>) -> Vec<TableChange>,
+    ) -> Result<Vec<TableChange>, Error> {
         let mut done = Vec::new();
         let mut last_error = Error::NotConverged {
             rounds: ROUNDS,
             first: String::new(),
         };
         for _ in 0..ROUNDS {
-            let changes = match self.refresh() {
-                Ok(()) => plan(self.cached()),
-                Err(error) if error.is(&[libc::EOPNOTSUPP]) && plan(None).is_empty() => {
-                    return Ok(done);
+            let mut plans = Vec::new();
+            for table in tables.iter_mut() {
+                let result = table.refresh();
+                let changes = plan(&table.table_id, table.cached());
+                match result {
+                    Err(error) if !error.is(&[libc::EOPNOTSUPP]) || !changes.is_empty() => {
+                        return Err(error);
+                    }
+                    Ok(()) | Err(_) => plans.push(changes),
                 }
-                Err(error) => return Err(error),
-            };
+            }
+            let changes = plans.concat();
             let Some(change) = changes.first() else {
                 return Ok(done);
             };
-
             last_error = Error::NotConverged {
                 rounds: ROUNDS,
                 first: change.to_string(),
             };
-            match self.apply_in_steps(&changes) {
+            // A flush between two reads must not leave one table restored without the other.
+            let is_outdated = |table: &&mut Self| matches!(table.is_unchanged(), Ok(false));
+            if tables.len() > 1 && tables.iter().any(is_outdated) {
+                continue;
+            }
+
+            match Self::apply_in_steps(tables, &plans) {
                 Ok(()) => {
                     for change in &changes {
                         tracing::debug!(%change, "changed the kernel");
@@ -177,14 +203,18 @@ impl Connection {
         Err(last_error)
     }
 
-    fn apply_in_steps(&mut self, changes: &[TableChange]) -> Result<(), Error> {
-        for step in transactions(changes) {
-            self.apply(&step)?;
+    /// Adds unused objects, switches traffic, and removes unused objects: see [`transactions`].
+    fn apply_in_steps(tables: &mut [&mut Self], plans: &[Vec<TableChange>]) -> Result<(), Error> {
+        let steps = Vec::from_iter(plans.iter().map(|changes| transactions(changes)));
+        for step in 0..3 {
+            let changes = tables.iter_mut().zip(&steps);
+            let changes = changes.map(|(table, steps)| (&mut **table, &steps[step][..]));
+            Self::apply_together(changes.collect())?;
         }
         Ok(())
     }
 
-    /// Sets who may change the table, if it exists.
+    /// Sets who may change the table, at once if it has been read, and whenever it is written anew.
     ///
     /// # Errors
     /// The kernel rejects the transaction, which then changes nothing.
@@ -194,6 +224,11 @@ impl Connection {
             Ownership::Transient => FLAG_OWNER,
             Ownership::Persistent => PROTECTED,
         };
+        self.wanted = Some(wanted);
+        if self.protection != wanted && self.cached().is_some() {
+            // The table may be written anew from the cache.
+            self.refresh()?;
+        }
         let Some(table) = self.cached() else {
             return Ok(());
         };
@@ -203,7 +238,8 @@ impl Connection {
         }
 
         let mut batch = Batch::new(&self.table_id);
-        if wanted == PROTECTED && self.protection == FLAG_PERSIST {
+        let is_adopted = wanted == PROTECTED && self.protection == FLAG_PERSIST;
+        if is_adopted {
             batch.add_table(Some(PROTECTED));
         } else {
             // The only change that the kernel allows in place is the one above: adopting a
@@ -215,8 +251,12 @@ impl Connection {
             };
             batch.change(&replace, wanted);
         }
-        self.seen = None;
+        let seen = self.seen.take();
         self.transact(batch)?;
+        if is_adopted {
+            self.seen = seen;
+            self.protection = wanted;
+        }
         self.refresh()
     }
 
@@ -248,7 +288,10 @@ impl Connection {
 
     /// Refreshes the cached table. Transient errors are retried, so that a lost netlink reply is
     /// not mistaken for a kernel without nf_tables.
-    fn refresh(&mut self) -> Result<(), Error> {
+    ///
+    /// # Errors
+    /// As [`Self::observe`], or another process owns the table.
+    pub fn refresh(&mut self) -> Result<(), Error> {
         for _ in 0..DUMP_ATTEMPTS {
             match self.refresh_once() {
                 Err(error) if error.is_temporary() => {
@@ -267,16 +310,6 @@ impl Connection {
     pub fn is_unchanged(&self) -> Result<bool, Error> {
         let now = self.revision(0)?;
         Ok(matches!(&self.seen, Some((then, _)) if *then == now))
-    }
-
-    /// Whether another process has removed the table since this connection has last read or written
-    /// it. After a failure of that, it is not known to have.
-    ///
-    /// # Errors
-    /// As [`Self::observe`].
-    pub fn was_removed(&self) -> Result<bool, Error> {
-        let may_be_gone = self.cached().is_some() && !self.is_unchanged()?;
-        Ok(may_be_gone && self.observe()?.1.table.is_none())
     }
 
     /// Discards the cached table. Call it when an interface may have been deleted: the kernel may
@@ -315,17 +348,28 @@ impl Connection {
     /// # Errors
     /// The kernel rejects the transaction.
     pub fn apply(&mut self, changes: &[TableChange]) -> Result<(), Error> {
-        if changes.is_empty() {
+        Self::apply_together(vec![(self, changes)])
+    }
+
+    fn apply_together(mut tables: Vec<(&mut Self, &[TableChange])>) -> Result<(), Error> {
+        tables.retain(|(_, changes)| !changes.is_empty());
+        // After an error the state of the tables is unknown, so the caches stay empty.
+        let seen = Vec::from_iter(tables.iter_mut().map(|(table, _)| table.seen.take()));
+        // The connections share one socket, so any of them can send the batch.
+        let Some((sender, _)) = tables.first() else {
             return Ok(());
+        };
+        let mut batch = Batch::new(&sender.table_id);
+        for (table, changes) in &tables {
+            batch.switch_to(&table.table_id);
+            for change in *changes {
+                batch.change(change, table.wanted.unwrap_or(table.protection));
+            }
         }
-        // After an error the state of the table is unknown, so the cache stays empty.
-        let seen = self.seen.take();
-        let mut batch = Batch::new(&self.table_id);
-        for change in changes {
-            batch.change(change, self.protection);
+        sender.transact(batch)?;
+        for ((table, changes), seen) in tables.into_iter().zip(seen) {
+            table.remember(seen, changes);
         }
-        self.transact(batch)?;
-        self.remember(seen, changes);
         Ok(())
     }
 
@@ -333,65 +377,14 @@ impl Connection {
     /// causes a dump.
     fn remember(&mut self, before: Option<(u32, TableState)>, changes: &[TableChange]) {
         self.seen = before;
-        if let Some((_, state)) = &mut self.seen {
-            for change in changes {
+        for change in changes {
+            if let Some((_, state)) = &mut self.seen {
                 state.after(change);
             }
-        }
-    }
-
-    /// Returns the changes that `plan` makes of the table in the kernel, for
-    /// [`Self::apply_together`].
-    ///
-    /// # Errors
-    /// As [`Self::observe`].
-    pub fn prepare(
-        &mut self,
-        plan: impl Fn(Option<&Table>) -> Vec<TableChange>,
-    ) -> Result<Vec<TableChange>, Error> {
-        self.refresh()?;
-        Ok(plan(self.cached()))
-    }
-
-    /// Changes several tables, so that all changes that affect traffic take effect in one
-    /// transaction. The connections must belong to one [`Session`].
-    ///
-    /// # Errors
-    /// The kernel rejects a transaction. The error names the first table, whichever was at fault.
-    pub fn apply_together(tables: &mut [(&mut Self, Vec<TableChange>)]) -> Result<(), Error> {
-        let steps: Vec<_> = tables
-            .iter()
-            .map(|(_, changes)| transactions(changes))
-            .collect();
-        // Add unused objects, switch traffic, remove unused objects: see `transactions`.
-        for step in 0..3 {
-            if steps.iter().all(|steps| steps[step].is_empty()) {
-                continue;
-            }
-            // As in `apply`, an error leaves the caches empty.
-            let mut seen = Vec::new();
-            for (connection, _) in tables.iter_mut() {
-                seen.push(connection.seen.take());
-            }
-
-            // The connections share one socket, so any of them can send the batch.
-            let sender = &*tables[0].0;
-            let mut batch = Batch::new(&sender.table_id);
-            for ((connection, _), steps) in tables.iter().zip(&steps) {
-                batch.switch_to(&connection.table_id);
-                for change in &steps[step] {
-                    batch.change(change, connection.protection);
-                }
-            }
-            sender.transact(batch)?;
-            for (((connection, _), steps), seen) in tables.iter_mut().zip(&steps).zip(seen) {
-                connection.remember(seen, &steps[step]);
+            if let TableChange::Create { .. } | TableChange::Replace { .. } = change {
+                self.protection = self.wanted.unwrap_or(self.protection);
             }
         }
-        for change in tables.iter().flat_map(|(_, changes)| changes) {
-            tracing::debug!(%change, "changed the kernel");
-        }
-        Ok(())
     }
 
     fn transact(&self, batch: Batch<'_>) -> Result<(), Error> {
@@ -601,6 +594,7 @@ mod tests {
             seen: None,
             revisions: Session::open().revisions,
             protection: 0,
+            wanted: None,
         };
         let table = Table::default();
         assert_eq!(

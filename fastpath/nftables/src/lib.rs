@@ -28,6 +28,7 @@
 //!
 //! ```text
 //! table change plan   the model: tables, chains, rules, sets, and the diff between two tables
+//! prefix              renames the chains and sets of a table, so that several can share one
 //! builder             builds a rule from left to right, as `nft` prints it
 //! field value         what a rule compares, with the numbers in `ether_type` and `protocol`
 //! hook ip_version     base chains, and what differs between IPv4 and IPv6
@@ -79,6 +80,7 @@ mod list;
 mod module;
 mod nat;
 mod plan;
+mod prefix;
 pub mod protocol;
 mod table;
 pub mod trace;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::change::TableChange;
-use crate::table::{Element, Set, Table, TableState};
+use crate::table::{Chain, Element, Set, Table, TableState};
 use crate::uapi::{NFT_SET_ANONYMOUS, NFT_SET_MAP, NFT_TABLE_F_DORMANT};
 
 impl Table {
@@ -51,16 +51,11 @@ fn unexpected<T>(desired: &BTreeMap<String, T>, actual: &BTreeMap<String, T>) ->
 }
 
 /// Whether `TableChange::Shrink` could fail to remove a set. An anonymous set belongs to its rule,
-/// and a verdict map may still refer to chains, which `Shrink` deletes before the sets.
+/// and an unknown element of a map may refer to a chain.
 fn is_entangled(set: &Set) -> bool {
-    let may_jump = |element: Element| {
-        matches!(
-            element,
-            Element::Chain(..) | Element::MarkChain(..) | Element::Other(_)
-        )
-    };
+    let is_unknown = |element: Element| matches!(element, Element::Other(_));
     set.flags & NFT_SET_ANONYMOUS != 0
-        || (set.flags & NFT_SET_MAP != 0 && set.elements.iter().any(may_jump))
+        || (set.flags & NFT_SET_MAP != 0 && set.elements.iter().any(is_unknown))
 }
 
 /// Describes the first chain or set that is missing, different or unexpected.
@@ -144,25 +139,53 @@ impl Table {
 
         // Chains and sets are added before anything refers to them, and removed when nothing does.
         let mut changes = Vec::new();
-        let chains = missing(&desired.chains, &actual.chains);
+        let mut rewritten = BTreeMap::new();
+        let mut chains = missing(&desired.chains, &actual.chains);
+        // The first `ct` expression must come with the jump to it: see `transactions`.
+        if !actual.chains.values().any(Chain::uses_conntrack) {
+            for (name, chain) in &mut chains {
+                if chain.base.is_none() && chain.uses_conntrack() {
+                    rewritten.insert(name.clone(), std::mem::take(chain));
+                }
+            }
+        }
         let sets = missing(&desired.sets, &actual.sets);
         if !chains.is_empty() || !sets.is_empty() {
             changes.push(TableChange::Extend { what, chains, sets });
         }
 
         changes.extend(actual.plan_elements(desired, what));
-        let mut chains = BTreeMap::new();
-        for (name, chain) in &desired.chains {
-            if actual.chains.get(name).is_some_and(|found| found != chain) {
-                chains.insert(name.clone(), chain.clone());
+        for (name, found) in &actual.chains {
+            match desired.chains.get(name) {
+                Some(chain) if chain == found => {}
+                Some(chain) => _ = rewritten.insert(name.clone(), chain.clone()),
+                // A base chain must stop with the other changes, though it is removed after them.
+                None if found.base.is_some() && !found.rules.is_empty() => {
+                    let base = found.base.clone();
+                    let rules = Vec::new();
+                    rewritten.insert(name.clone(), Chain { base, rules });
+                }
+                None => {}
             }
         }
-        if !chains.is_empty() {
+        if !rewritten.is_empty() {
+            let chains = rewritten;
             changes.push(TableChange::Rewrite { what, chains });
         }
 
         let chains = unexpected(&desired.chains, &actual.chains);
         let sets = unexpected(&desired.sets, &actual.sets);
+        // A chain cannot be removed while an element of a map refers to it.
+        for name in &sets {
+            let set = &actual.sets[name];
+            if set.flags & NFT_SET_MAP != 0 && !set.elements.is_empty() {
+                changes.push(TableChange::Remove {
+                    what,
+                    set: name.clone(),
+                    elements: set.elements.clone(),
+                });
+            }
+        }
         if !chains.is_empty() || !sets.is_empty() {
             changes.push(TableChange::Shrink { what, chains, sets });
         }

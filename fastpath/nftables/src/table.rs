@@ -155,8 +155,12 @@ impl Chain {
     /// Whether adding this chain affects traffic at once: it has a hook, or a `ct` expression that
     /// enables conntrack.
     pub(crate) fn takes_effect(&self) -> bool {
+        self.base.is_some() || self.uses_conntrack()
+    }
+
+    pub(crate) fn uses_conntrack(&self) -> bool {
         let mut parts = self.rules.iter().flat_map(|rule| rule.expressions.iter());
-        self.base.is_some() || parts.any(|part| matches!(part, Expression::Ct(_)))
+        parts.any(|part| matches!(part, Expression::Ct(_)))
     }
 }
 

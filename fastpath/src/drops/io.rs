@@ -5,14 +5,16 @@ use std::collections::BTreeMap;
 use weft_nftables::{Connection, Count, Element, Error};
 
 use super::{CHAINS, Dropped, SETS, Subject, mark_of, reason_of};
+use crate::pipeline::OwnTable;
+use crate::ruleset;
 
 /// The counters of one table at one time.
 #[derive(Debug, Default)]
 pub(crate) struct Reading {
     /// The rules that have dropped a packet, by chain and comment.
     rules: BTreeMap<(String, String), Count>,
-    /// The counters by container: each key is a port or an address, with the hash of a comment.
-    elements: BTreeMap<Element, Count>,
+    /// The counters by part and container: a port or an address, with the hash of a comment.
+    elements: BTreeMap<(&'static str, Element), Count>,
 }
 
 impl Reading {
@@ -20,10 +22,11 @@ impl Reading {
     /// unchanged.
     pub(crate) fn advance(
         &mut self,
+        own: OwnTable,
         table: &Connection,
         dropped: &mut Dropped,
     ) -> Result<(), Error> {
-        let next = Self::read(table)?;
+        let next = Self::read(own, table)?;
         for ((_, comment), more) in growth(&self.rules, &next.rules) {
             *dropped.totals.entry(reason_of(comment)).or_default() += more;
         }
@@ -34,7 +37,7 @@ impl Reading {
             .keys()
             .map(|(_, why)| (mark_of(why), why))
             .collect();
-        for (element, more) in growth(&self.elements, &next.elements) {
+        for ((_, element), more) in growth(&self.elements, &next.elements) {
             if let Some((subject, mark)) = subject_and_mark(element)
                 && let Some(&comment) = comments.get(&mark)
             {
@@ -48,20 +51,27 @@ impl Reading {
         Ok(())
     }
 
-    fn read(table: &Connection) -> Result<Self, Error> {
+    fn read(own: OwnTable, table: &Connection) -> Result<Self, Error> {
         let mut next = Self::default();
         if table.is_absent() {
             return Ok(next);
         }
         // Read the sets before the rules. A rule counts a packet before the set does, so `advance`
         // then finds each element's comment among the rules with a nonzero count.
-        for (set, key) in SETS {
-            next.elements.extend(table.element_counts(set, key)?);
+        for prefix in ruleset::prefixes(own) {
+            for (set, key) in SETS {
+                let set = format!("{prefix}{set}");
+                if table.cached().is_none_or(|all| all.sets.contains_key(&set)) {
+                    for (element, count) in table.element_counts(&set, key)? {
+                        next.elements.insert((prefix, element), count);
+                    }
+                }
+            }
         }
         next.rules = table.counts()?;
         // The `drop-by-` chains would count each packet a second time.
         next.rules
-            .retain(|(chain, _), count| count.packets > 0 && !chain.starts_with(CHAINS));
+            .retain(|(chain, _), count| count.packets > 0 && !chain.contains(CHAINS));
         Ok(next)
     }
 }

@@ -18,21 +18,14 @@
 //! - packets from other hosts that would leave the overlay here without permission, and connections
 //!   to this host while it is not exposed (see `boundary/outbound.rs`).
 //!
-//! The filter is one nftables table, shown in `boundary/rules.rs`. A packet that it drops is
-//! dropped even if iptables, Docker or kube-proxy would accept it. A packet that it accepts must
-//! still pass the rules of those programs.
-//!
-//! [`plan_table`] computes the changes from the existing table to the desired [`Filter`]. Frequent
-//! changes only update set elements. Any other change replaces the table in one transaction, so the
-//! host is never without a filter.
+//! `boundary/rules.rs` has the rules. A packet that they drop is dropped even if iptables, Docker
+//! or kube-proxy would accept it. A packet that they accept must still pass the rules of those
+//! programs.
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::net::IpAddr;
 
-use weft_nftables::{Family, Table, TableChange, TableId};
-
-use crate::names::{BridgeName, table_name};
+use weft_nftables::Table;
 
 mod inbound;
 mod outbound;
@@ -40,9 +33,6 @@ mod rules;
 
 pub use inbound::Inbound;
 pub use outbound::{Hidden, Outbound};
-
-/// What the filter is called in messages.
-const WHAT: &str = "source filter";
 
 /// The desired state of the source filter.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -90,36 +80,9 @@ impl Filter {
         }
     }
 
-    /// Builds the nftables table.
+    /// Builds its part of the ruleset.
     pub fn table(&self) -> Table {
         rules::table(self)
-    }
-}
-
-impl fmt::Display for Filter {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Some(port) = self.vxlan_port else {
-            return f.write_str("no VXLAN");
-        };
-        write!(f, "VXLAN on port {port} from {} peers", self.sources.len())
-    }
-}
-
-/// Identifies the source filter table of a bridge.
-pub fn table_id(bridge: &BridgeName) -> TableId {
-    TableId {
-        family: Family::Inet,
-        name: table_name("", bridge),
-        what: WHAT,
-    }
-}
-
-/// Plans the changes to the source filter's nftables table. If `desired` is `None`, plans the
-/// table's removal.
-pub fn plan_table(desired: Option<&Filter>, found: Option<&Table>) -> Vec<TableChange> {
-    match desired {
-        Some(filter) => Table::plan(Some(&filter.table()), found, WHAT, &filter.to_string()),
-        None => Table::plan_removal(found, WHAT),
     }
 }
 

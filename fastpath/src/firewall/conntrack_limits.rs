@@ -28,17 +28,14 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use weft_nftables::{
-    Chain, Family, IpVersion, Limit, Rule, Set, Table, TableChange, TableId, status,
-};
+use weft_nftables::{Chain, IpVersion, Limit, Rule, Set, Table, status};
 use weft_problem::DropReason;
 use weft_problem::{Code, Command, Problem, Remedy};
 
 use crate::drops::{Blame, DropExt as _, with_counters};
-use crate::names::{BridgeName, table_name};
+use crate::names::BridgeName;
 use crate::pipeline;
 
-const WHAT: &str = "conntrack limits";
 const PER_SOURCE: &str = "per_source";
 /// How long conntrack keeps a closed TCP connection, in seconds.
 const TIME_WAIT: u32 = 120;
@@ -95,7 +92,7 @@ impl ConntrackLimits {
         conntrack_problem(self.entries.into(), message)
     }
 
-    fn table(self, bridge: &BridgeName, other_addresses: &BTreeSet<IpAddr>) -> Table {
+    pub(super) fn table(self, bridge: &BridgeName, other_addresses: &BTreeSet<IpAddr>) -> Table {
         let first_packet =
             || Rule::new("new connection from a container").ct_status_not(status::CONFIRMED);
         let limit = Limit::per_second(self.per_second(), self.open());
@@ -127,30 +124,10 @@ impl ConntrackLimits {
             table.add_set(rate, Set::dynamic(ip.key(), TIME_WAIT.into(), ADDRESSES));
             table.add_set(open, Set::counting(ip.key(), ADDRESSES));
         }
-        table.add_chain("prerouting", pipeline::CONNTRACK_LIMITS.with(prerouting));
+        pipeline::CONNTRACK_LIMITS.add_to(&mut table, prerouting);
         table.add_chain(PER_SOURCE, Chain::regular(per_source));
         with_counters(table)
     }
-}
-
-/// Returns the ID of the nftables table that holds the conntrack limits for a bridge.
-pub(crate) fn table_id(bridge: &BridgeName) -> TableId {
-    TableId {
-        family: Family::Inet,
-        name: table_name("limits", bridge),
-        what: WHAT,
-    }
-}
-
-/// Plans the changes to the nftables table that holds the conntrack limits.
-pub(crate) fn plan(
-    conntrack_limits: Option<ConntrackLimits>,
-    bridge: &BridgeName,
-    other_addresses: &BTreeSet<IpAddr>,
-    found: Option<&Table>,
-) -> Vec<TableChange> {
-    let wanted = conntrack_limits.map(|limits| limits.table(bridge, other_addresses));
-    Table::plan(wanted.as_ref(), found, WHAT, "limits for each container")
 }
 
 #[cfg(test)]

@@ -1,27 +1,22 @@
 //! The host firewall rules that give containers connectivity and restrict what they may send.
 //!
-//! Each feature of [`HostRules`] has its own nftables table. If the kernel lacks a module for one
-//! feature, the other features still work, most importantly the VXLAN source filter:
-//!
-//! - `inet weft-<bridge>` is the VXLAN source filter (see `firewall::boundary`).
-//! - `ip weft-<bridge>` and `ip6 weft-<bridge>` masquerade. That needs conntrack, and the family
-//!   `inet` supports it only since Linux 5.2.
-//! - `bridge weft-<bridge>` has the rules for local ports. Only this family sees frames of every
-//!   EtherType.
+//! - The ports of the bridge have their rules in the `bridge` family, because only that sees frames
+//!   of every EtherType.
 //! - The host's FORWARD and INPUT chains get tagged rules, the only ones that Weft adds to another
 //!   program's chains.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
-use weft_nftables::{Family, ForeignChain, Hook, Table, TableChange, TableId};
+use weft_nftables::{Family, ForeignChain, Hook, Table, TableId};
 
 use crate::MacAddr;
 use crate::firewall::boundary::Filter;
 use crate::firewall::leaks::LeakFilter;
-use crate::names::{BridgeName, table_name};
+use crate::names::BridgeName;
 use crate::nat::Nat;
 use crate::nat::ephemeral::EphemeralPorts;
+use crate::pipeline;
 use crate::policy::secondary::{self, GatewayBridge};
 use crate::subnets::SubnetRoutes;
 use crate::vip::DesiredVips;
@@ -41,10 +36,6 @@ pub use anti_spoofing::SpoofCheck;
 pub(crate) use forward::plan_forward;
 pub use forward::{Accept, ForwardBackend, ForwardChain, ForwardChange, Locator, RuleKind};
 pub use masquerade::Masquerade;
-
-const MASQUERADE: &str = "masquerade";
-const MASQUERADE6: &str = "IPv6 masquerade";
-const PORTS: &str = "port rules";
 
 /// The desired firewall state for one bridge. The default has no rules.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -140,64 +131,46 @@ impl Default for PortLimits {
 }
 
 impl HostRules {
-    /// Plans the IPv4 masquerade table.
-    pub(crate) fn plan_masquerade(
+    /// Builds the part that masquerades.
+    pub(super) fn masquerade_part(
         &self,
         bridge: &BridgeName,
         ports: EphemeralPorts,
-        found: Option<&Table>,
-    ) -> Vec<TableChange> {
-        plan_masquerade(self.masquerade.as_ref(), bridge, ports, found, MASQUERADE)
+    ) -> Option<Table> {
+        let mut table = Table::default();
+        let mut rules = Vec::new();
+        for masquerade in self.masquerade.iter().chain(&self.masquerade6) {
+            rules.extend(masquerade.add_to(&mut table, bridge, ports));
+        }
+        if rules.is_empty() {
+            return None;
+        }
+        pipeline::MASQUERADE.add_to(&mut table, rules);
+        Some(table)
     }
 
-    /// Plans the IPv6 masquerade table.
-    pub(crate) fn plan_masquerade6(
-        &self,
-        bridge: &BridgeName,
-        ports: EphemeralPorts,
-        found: Option<&Table>,
-    ) -> Vec<TableChange> {
-        plan_masquerade(self.masquerade6.as_ref(), bridge, ports, found, MASQUERADE6)
+    /// Builds the part for local ports. Without rate limits, it comes only with the first
+    /// container. Once it `exists`, it stays, so that the next attach only adds set elements.
+    pub(super) fn ports_part(&self, bridge: &BridgeName, exists: bool) -> Option<Table> {
+        // The default `HostRules` ask for no rules at all, so they remove even a kept part.
+        let stays = exists && *self != Self::default();
+        (stays || self.has_port_rules()).then(|| ports::table(bridge, self))
     }
 
-    /// Plans the changes to the nftables table for local ports. Without rate limits, the table is
-    /// created only when the first container is attached. The table is kept after the last
-    /// container is removed, so that the next attach only has to add set elements.
-    pub(crate) fn plan_ports(
-        &self,
-        bridge: &BridgeName,
-        found: Option<&Table>,
-    ) -> Vec<TableChange> {
-        // The default `HostRules` ask for no rules at all, so they remove even a kept table.
-        let stays = found.is_some() && *self != Self::default();
-        let wanted = (stays || self.has_port_rules()).then(|| ports::table(bridge, self));
-        let summary = format!("{} ports with a spoof check", self.spoof_checks.len());
-        Table::plan(wanted.as_ref(), found, PORTS, &summary)
-    }
-
-    /// Plans the `bridge` or the `inet` table for the secondary interfaces of containers.
-    pub(crate) fn plan_secondary(
-        &self,
-        family: Family,
-        filter: Option<&Filter>,
-        found: Option<&Table>,
-    ) -> Vec<TableChange> {
-        let Some(filter) = filter.filter(|_| !self.other_ingress.is_empty()) else {
-            return Table::plan_removal(found, secondary::WHAT);
-        };
+    /// Builds the `bridge` or the `inet` part for the secondary interfaces of containers.
+    pub(super) fn secondary_part(&self, family: Family, filter: Option<&Filter>) -> Option<Table> {
+        let filter = filter.filter(|_| !self.other_ingress.is_empty())?;
         let table = secondary::table(
             family,
             &filter.mesh_tcp,
             &filter.mesh_udp,
             &self.other_ingress,
         );
-        let table = if family == Family::Bridge {
+        Some(if family == Family::Bridge {
             gateway::add_checks(table, &self.gateway_checks)
         } else {
             link_local::add_to(table)
-        };
-        let summary = format!("{} interfaces", self.other_ingress.len());
-        Table::plan(Some(&table), found, secondary::WHAT, &summary)
+        })
     }
 
     /// Whether the chain of `backend` must accept the traffic of our bridge.
@@ -219,38 +192,6 @@ impl HostRules {
     }
 }
 
-fn plan_masquerade(
-    desired: Option<&Masquerade>,
-    bridge: &BridgeName,
-    ports: EphemeralPorts,
-    found: Option<&Table>,
-    what: &'static str,
-) -> Vec<TableChange> {
-    let Some(desired) = desired else {
-        return Table::plan_removal(found, what);
-    };
-    let table = desired.table(bridge, ports);
-    Table::plan(Some(&table), found, what, &desired.to_string())
-}
-
-/// Identifies the IPv4 masquerade table of a bridge.
-pub(crate) fn masquerade_table_id(bridge: &BridgeName) -> TableId {
-    TableId {
-        family: Family::Ipv4,
-        name: table_name("", bridge),
-        what: MASQUERADE,
-    }
-}
-
-/// Identifies the IPv6 masquerade table of a bridge.
-pub(crate) fn masquerade6_table_id(bridge: &BridgeName) -> TableId {
-    TableId {
-        family: Family::Ipv6,
-        name: table_name("", bridge),
-        what: MASQUERADE6,
-    }
-}
-
 /// Returns the iptables FORWARD chain of a family, which must accept the traffic of our bridges.
 pub(crate) fn forward_chain(family: Family) -> ForeignChain {
     let table_id = TableId {
@@ -259,15 +200,6 @@ pub(crate) fn forward_chain(family: Family) -> ForeignChain {
         what: "FORWARD chain in table",
     };
     ForeignChain::open(table_id, "FORWARD", Hook::Forward as u32)
-}
-
-/// Identifies the table for the local ports of a bridge.
-pub(crate) fn ports_table_id(bridge: &BridgeName) -> TableId {
-    TableId {
-        family: Family::Bridge,
-        name: table_name("", bridge),
-        what: PORTS,
-    }
 }
 
 #[cfg(test)]

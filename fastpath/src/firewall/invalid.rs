@@ -34,50 +34,37 @@
 use ipnet::IpNet;
 use weft_nftables::field::TCP_FLAGS;
 use weft_nftables::protocol::TCP;
-use weft_nftables::{Family, Rule, Table, TableChange, TableId, state};
+use weft_nftables::{Rule, Table, state};
 use weft_problem::DropReason;
 
 use super::host_rules::HostRules;
 use crate::drops::{Blame, DropExt as _, with_counters};
 use crate::firewall::boundary::Filter;
-use crate::names::{BridgeName, GROUP, table_name};
+use crate::names::{BridgeName, GROUP};
 use crate::pipeline::{self, MarkExt as _, marks_of};
-
-const WHAT: &str = "invalid packet filter";
 
 /// The TCP flag of a reset.
 const RST: u8 = 4;
 
-pub(crate) fn table_id(bridge: &BridgeName) -> TableId {
-    TableId {
-        family: Family::Inet,
-        name: table_name("invalid", bridge),
-        what: WHAT,
-    }
-}
-
-/// Returns the changes that bring the table in the kernel (`found`) to the desired state. A host on
-/// which Weft translates nothing has no table, because it would enable conntrack.
-pub(crate) fn plan(
+/// Builds the part. A host on which Weft translates nothing has none, because it would enable
+/// conntrack.
+pub(super) fn table(
     host: &HostRules,
     filter: Option<&Filter>,
     bridge: &BridgeName,
-    found: Option<&Table>,
-) -> Vec<TableChange> {
+) -> Option<Table> {
     let masquerades = host.masquerade.is_some() || host.masquerade6.is_some();
     let translates = masquerades || host.nat.publishes() || host.vips.has_ingress_or_egress();
     if !translates {
-        return Table::plan_removal(found, WHAT);
+        return None;
     }
     let routed = match filter {
         Some(filter) => filter.inbound.routed.iter().copied().collect(),
         None => Vec::new(),
     };
-    let chain = pipeline::INVALID.with(rules(host, &routed, bridge));
     let mut table = Table::default();
-    table.add_chain("postrouting", chain);
-    let table = with_counters(table);
-    Table::plan(Some(&table), found, WHAT, "for translated connections")
+    pipeline::INVALID.add_to(&mut table, rules(host, &routed, bridge));
+    Some(with_counters(table))
 }
 
 fn rules(host: &HostRules, routed: &[IpNet], bridge: &BridgeName) -> Vec<Rule> {

@@ -1,4 +1,4 @@
-//! Reads and writes our tables in the host's firewall. `tables.rs` lists them.
+//! Reads and writes our tables in the host's firewall. `parts.rs` lists their contents.
 
 mod conntrack;
 mod diagnosis;
@@ -7,33 +7,35 @@ mod forward;
 mod legacy;
 mod saved;
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use weft_nftables::{
-    Connection, Element, Key, Ownership, Session, Table, TableChange, TableId, TableList,
-    TableState,
+    Chain, Connection, Element, Family, IpVersion, Ownership, Rule, Session, Table, TableChange,
+    TableId, TableList, TableState,
 };
 use weft_problem::Problem;
 
 use super::boundary;
 use super::conntrack_limits::ConntrackLimits;
-use super::host_rules::{HostRules, Masquerade, masquerade_table_id};
+use super::host_rules::{HostRules, Masquerade};
 use super::latch::{self, Latch};
-use super::tables::{OwnTable, Stage, ends_with_router, tables};
+use super::parts::{self, Observed, Part, Ruleset, permit_parts};
 use crate::drops::{Dropped, io::Reading};
 use crate::error::Error;
 use crate::io::release::{Release, release};
 use crate::io::{Teardown, settings};
-use crate::names::{BridgeName, is_table_of};
+use crate::names::{BridgeName, is_table_of, table_name};
 use crate::nat::Protocol;
 use crate::nat::ephemeral::EphemeralPorts;
-use crate::native;
-use crate::policy::{self, Enforcement, denied, frames_table_id, permits};
+use crate::pipeline::{self, FRAMES, OwnTable, PACKETS, Stage, TABLES};
+use crate::policy::{self, Enforcement, Grant, denied, permits};
 use crate::problem::Component;
 use crate::subnets::io::forwarding;
 use crate::subnets::routing::HostRouting;
+use crate::{native, ruleset};
 use saved::SavedRuleset;
 
 pub use conntrack::ConntrackCleaner;
@@ -41,18 +43,32 @@ pub use diagnosis::OtherFirewalls;
 pub use filters::Filters;
 pub use forward::{ForwardChains, ForwardReport};
 
+/// The tables in which Weft 0.2 has the parts that a restarted router reads or keeps.
+const FORMER_TABLES: [(Stage, Family, &str); 8] = [
+    (pipeline::FILTER_INPUT, Family::Inet, ""),
+    (pipeline::MASQUERADE, Family::Ipv4, ""),
+    (pipeline::POLICY_FORWARD, Family::Inet, "policy"),
+    (pipeline::POLICY_FRAMES, Family::Bridge, "policy"),
+    (pipeline::PERMITS_IN, Family::Bridge, "permit"),
+    (pipeline::GATEWAY_PERMITS_IN, Family::Inet, "permit"),
+    (pipeline::ROUTE_MARK, Family::Inet, "subnets"),
+    (pipeline::NOT_A_ROUTER, Family::Inet, "forwarding"),
+];
+
 /// Reads and writes the firewall state of one bridge.
 pub struct Firewall {
     bridge: BridgeName,
     pub(crate) session: Session,
-    /// One nftables handle for each of our tables, with the component that depends on the table.
-    connections: Vec<(Component, Connection)>,
+    /// One nftables handle for each of the [`TABLES`].
+    connections: [Connection; TABLES.len()],
+    /// The latch of the last [`Self::write`].
+    latch: Option<Latch>,
     /// The kernel's version. If it is unknown, `protect` takes ownership of no table.
     release: Option<Release>,
     saved: SavedRuleset,
     all_tables: TableList,
-    /// The last drop counters of each table, by its position in `connections`.
-    readings: BTreeMap<usize, Reading>,
+    /// The last drop counters of each table.
+    readings: [Reading; TABLES.len()],
     conntrack_limits: Option<ConntrackLimits>,
     /// What the host routes by itself, as last read.
     pub routing: Arc<HostRouting>,
@@ -65,21 +81,15 @@ pub struct Firewall {
 impl Firewall {
     pub(crate) fn open(bridge: BridgeName) -> Self {
         let session = Session::open();
-        // The list of tables is the same for every desired state.
-        let rules = HostRules::default();
-        let enforcement = Enforcement::default();
-        let connections = tables(&bridge, None, &rules, &enforcement, None)
-            .into_iter()
-            .map(|table| (table.component, session.connect(table.id)))
-            .collect();
         Self {
             bridge: bridge.clone(),
+            connections: TABLES.map(|table| session.connect(table.id(&bridge))),
             session,
-            connections,
+            latch: None,
             release: release(),
             saved: SavedRuleset::default(),
             all_tables: TableList::open(),
-            readings: BTreeMap::new(),
+            readings: Default::default(),
             conntrack_limits: None,
             routing: Arc::new(HostRouting {
                 opened: forwarding::tagged(),
@@ -142,17 +152,16 @@ impl Firewall {
             .collect()
     }
 
-    fn position(&self, table_id: &TableId) -> Result<usize, Error> {
-        let position = self
-            .connections
-            .iter()
-            .position(|(_, connection)| connection.table_id() == table_id);
-        position.ok_or_else(|| {
-            Error::refused(
-                table_id.to_string(),
-                "the nftables table does not belong to this bridge",
-            )
-        })
+    fn connection(&self, table: OwnTable) -> &Connection {
+        &self.connections[position(table)]
+    }
+
+    /// Reads the tables, so that the questions about an earlier run need not each do so.
+    pub fn read(&mut self) {
+        for connection in &mut self.connections {
+            // Each question and each write meets the error again.
+            let _ = connection.refresh();
+        }
     }
 
     /// Reads a table and the counters of its rules.
@@ -160,78 +169,213 @@ impl Firewall {
     /// # Errors
     /// Fails if the kernel lacks nf_tables or rejects the request, or if the table keeps changing
     /// during the dump.
-    pub fn observe(&self, table_id: &TableId) -> Result<TableState, Error> {
-        let (_, connection) = &self.connections[self.position(table_id)?];
-        Ok(connection.observe()?.1)
+    pub fn observe(&self, table: OwnTable) -> Result<TableState, Error> {
+        Ok(self.connection(table).observe()?.1)
     }
 
-    /// Returns the changes that [`Self::converge`] would make to a table, without applying them.
+    /// Returns the changes that [`Self::converge`] would make, without applying them.
     ///
     /// # Errors
     /// Fails like [`Self::observe`], except that read errors are ignored for a table that should
     /// not exist.
-    pub fn plan(&self, table: &OwnTable<'_>) -> Result<Vec<TableChange>, Error> {
-        let plan = self.planner(table);
-        match self.observe(&table.id) {
-            Ok(state) => Ok(plan(state.table.as_ref())),
-            Err(_) if plan(None).is_empty() => Ok(Vec::new()),
-            Err(error) => Err(error),
+    pub fn plan(&self, parts: &[Part<'_>]) -> Result<Vec<TableChange>, Error> {
+        let name = PACKETS.id(&self.bridge).name;
+        let mut changes = Vec::new();
+        for table in TABLES
+            .into_iter()
+            .filter(|table| has_part_of(parts, *table))
+        {
+            let state = self.observe(table);
+            let on = Observed {
+                found: state.as_ref().ok().and_then(|state| state.table.as_ref()),
+                host: &self.routing,
+                conntrack_limits: self.conntrack_limits,
+                others_translate: &|| self.conntrack.others_translate(&name),
+            };
+            let planned = parts::plan(table, parts, on);
+            if !planned.is_empty() {
+                state?;
+            }
+            changes.extend(planned);
         }
-    }
-
-    /// Brings a table to its desired state, and returns the changes. The call is synchronous. For a
-    /// source filter with a thousand peers, it takes 0.2 ms without changes, 0.4 ms to add a peer,
-    /// and 2 ms to write the whole table.
-    ///
-    /// # Errors
-    /// Fails if the table is desired and the kernel lacks nf_tables, or if the kernel rejects the
-    /// transaction, which then changes nothing. Returns [`Error::NotConverged`] if another program
-    /// keeps reverting the changes.
-    pub fn converge(&mut self, table: &OwnTable<'_>) -> Result<Vec<TableChange>, Error> {
-        let position = self.position(&table.id)?;
-        let plan = self.planner(table);
-        let (_, connection) = &mut self.connections[position];
-        // This must be read first, because writing the table enables conntrack.
-        let was_untracked = table.component == Component::Policies && !conntrack::has_entries();
-        let changes = connection.converge(plan)?;
-        self.table_changed(table, &changes, was_untracked);
         Ok(changes)
     }
 
-    /// Sets the ownership of each table. Call it after [`Self::converge`].
+    /// Brings these parts to their desired state in one transaction, and returns the changes. All
+    /// other parts stay as the kernel has them. The call is synchronous.
     ///
-    /// Other processes can then no longer change or remove the filtering tables (Linux 6.9 or
-    /// later). Tables that need a running router vanish with its process.
+    /// # Errors
+    /// Fails if a part is desired and the kernel lacks nf_tables, or if the kernel rejects the
+    /// transaction, which then changes nothing. Returns [`Error::NotConverged`] if another program
+    /// keeps reverting the changes.
+    pub fn converge(&mut self, parts: &[Part<'_>]) -> Result<Vec<TableChange>, Error> {
+        // This must be read first, because the rules enable conntrack.
+        let was_untracked = !conntrack::has_entries();
+        let created = RefCell::new(Vec::new());
+        let name = PACKETS.id(&self.bridge).name;
+        let plan = |id: &TableId, found: Option<&Table>| {
+            let table = TABLES.into_iter().find(|table| table.what == id.what);
+            let table = table.expect("each connection is to one of the `TABLES`");
+            let own = parts.iter().map(|part| part.stage);
+            let missing = own.filter(|one| one.table == table && !ruleset::is_called(found, *one));
+            created.borrow_mut().extend(missing);
+            let on = Observed {
+                found,
+                host: &self.routing,
+                conntrack_limits: self.conntrack_limits,
+                others_translate: &|| self.conntrack.others_translate(&name),
+            };
+            parts::plan(table, parts, on)
+        };
+        let tables = TABLES.into_iter().zip(&mut self.connections);
+        let tables = tables.filter(|(table, _)| has_part_of(parts, *table));
+        let mut connections = Vec::from_iter(tables.map(|(_, connection)| connection));
+        let changes = Connection::converge_together(&mut connections, plan)?;
+
+        // Tell the conntrack cleaner. An empty conntrack table is taken to mean that it was off.
+        let created = created.into_inner();
+        let is_new = |stage| created.contains(&stage) && self.calls(stage) && !self.had(stage);
+        let has_new_policies = was_untracked && is_new(pipeline::POLICY_FORWARD);
+        let has_new_routes = is_new(pipeline::ROUTE_MARK) || is_new(pipeline::NOT_A_ROUTER);
+        if has_new_policies {
+            self.conntrack.policies_began_tracking();
+        }
+        if has_new_routes {
+            self.conntrack.subnet_rules_created();
+        }
+        if ruleset::adds_to(&changes, pipeline::RESERVED_IN) {
+            self.conntrack.host_ports_changed();
+        }
+        Ok(changes)
+    }
+
+    /// Writes the whole ruleset, and returns the errors of each component, even if it has none.
+    /// Permits are revoked, but not granted.
+    ///
+    /// If the kernel rejects the transaction, the parts are written one by one. A rejected part
+    /// keeps its last rules. Without any, what it would forbid stays closed: the containers that
+    /// need policies lose their permits, and the latch waits for the source filter and the rules
+    /// for ports.
+    pub fn write(&mut self, ruleset: Ruleset<'_>) -> BTreeMap<Component, Vec<Error>> {
+        let Ruleset {
+            bridge,
+            enforcement,
+            ..
+        } = ruleset;
+        self.latch = ruleset.latch.cloned();
+        let parts = ruleset.parts(Grant::Nothing);
+        let mut errors = BTreeMap::from_iter(parts.iter().map(|part| (part.component, Vec::new())));
+
+        // A port must be closed before it loses its policies, even for a packet under way. An
+        // error here or in `protect` comes again below.
+        if self.calls(pipeline::PERMITS_IN) {
+            let _ = self.converge(&permit_parts(bridge, enforcement, Grant::Nothing));
+        }
+        let _ = self.protect(enforcement);
+        if let Err(error) = self.converge(&parts) {
+            tracing::debug!(%error, "cannot write the ruleset at once; writing part by part");
+            self.write_each(ruleset, &mut errors);
+        }
+        let unprotected = self.protect(enforcement).err();
+        errors
+            .entry(Component::PortRules)
+            .or_default()
+            .extend(unprotected);
+        errors
+    }
+
+    fn write_each(&mut self, ruleset: Ruleset<'_>, errors: &mut BTreeMap<Component, Vec<Error>>) {
+        // A read waits a while for another owner to exit, so each table gets one attempt.
+        let reads = self.connections.each_mut().map(Connection::refresh);
+        let mut lacks_policies = false;
+        let mut has_earlier_policies = true;
+        // The two lists differ only in their permits.
+        let strict = ruleset.parts(Grant::OnlyUnrestricted);
+        for (usual, strict) in ruleset.parts(Grant::Nothing).into_iter().zip(strict) {
+            let part = if has_earlier_policies { usual } else { strict };
+            let (component, table) = (part.component, part.stage.table);
+            // A VIP must not forward to a new backend whose policies are missing.
+            if lacks_policies && component == Component::VipRules {
+                continue;
+            }
+            let parts = [part];
+            let result = match &reads[position(table)] {
+                Ok(()) => self.converge(&parts).map(drop),
+                Err(_) if self.plan(&parts).is_ok_and(|plan| plan.is_empty()) => Ok(()),
+                Err(error) => Err(error.clone().into()),
+            };
+            let Err(error) = result else { continue };
+            if component == Component::Policies && ruleset.enforcement.has_tables() {
+                lacks_policies = true;
+                has_earlier_policies = matches!(self.found(pipeline::POLICY_FORWARD), Ok(Some(_)));
+            }
+            let known = errors.entry(component).or_default();
+            if !known.contains(&error) {
+                known.push(error);
+            }
+        }
+    }
+
+    /// Whether the last [`Self::write`] was for another latch.
+    pub fn is_due(&self, latch: &Latch) -> bool {
+        self.latch.as_ref() != Some(latch)
+    }
+
+    /// Whether the rules that were written last mark frames for the tc filters.
+    pub fn has_latch(&self) -> bool {
+        self.calls(pipeline::LATCH_BRIDGE) && self.calls(pipeline::LATCH_ARRIVAL)
+    }
+
+    /// Whether the kernel rejects rules that write to packets, and only those. Recent kernels do in
+    /// a user namespace.
+    pub fn forbids_payload_writes(&self) -> bool {
+        let what = "trial";
+        let mut connection = self.session.connect(TableId {
+            family: Family::Inet,
+            name: table_name(what, &self.bridge),
+            what,
+        });
+        // The transaction leaves nothing behind.
+        let mut attempt = |rule: Rule| {
+            let mut table = Table::default();
+            table.add_chain(what, Chain::regular([rule]));
+            let mut changes = Table::plan(Some(&table), None, what, "");
+            changes.push(TableChange::Delete { what });
+            connection.apply(&changes).map_err(|error| error.errno())
+        };
+        let rule = Rule::new(what).nfproto(IpVersion::V4);
+        let write = rule.clone().set(IpVersion::V4.ttl(), 1_u8);
+        attempt(write.build()) == Err(Some(libc::EPERM)) && attempt(rule.build()).is_ok()
+    }
+
+    /// Sets the ownership of each table.
+    ///
+    /// Other processes can then no longer change or remove the ruleset (Linux 6.9 or later). Tables
+    /// that need a running router vanish with its process.
     ///
     /// No table is owned while the host's saved ruleset has copies of ours, because the kernel
     /// would then reject that whole file.
-    ///
-    /// # Errors
-    /// Fails if the kernel rejects the transaction for a table, which then stays as it was.
-    pub fn protect(&mut self, enforcement: &Enforcement) -> Result<(), Error> {
+    fn protect(&mut self, enforcement: &Enforcement) -> Result<(), Error> {
         let mut result = Ok(());
         let release = self.release.filter(|_| self.saved.copies.is_empty());
         let can_own = release.is_some_and(Release::has_table_owners);
         let can_protect = release.is_some_and(Release::has_persistent_tables);
-        for (component, connection) in &mut self.connections {
+        for (table, connection) in TABLES.iter().zip(&mut self.connections) {
             // Not the leak filter: it is written early in a boot, and the kernel would then reject
-            // a saved ruleset that has it with other flags. Without any NAT chain, the host would
-            // reset the connections that it has masqueraded.
-            let filters = restricts(*component)
-                || matches!(component, Component::Latch | Component::Translation);
-            let ownership = if can_own && ends_with_router(connection.table_id(), &self.bridge) {
+            // a saved ruleset that has it with other flags.
+            let ownership = if can_own && [pipeline::VIA_SLEEVE, pipeline::UNKNOWN].contains(table)
+            {
                 Ownership::Transient
-            } else if can_protect && filters {
+            } else if can_protect && [PACKETS, FRAMES].contains(table) {
                 Ownership::Persistent
             } else {
                 Ownership::Shared
             };
             // A failure does not stop the other tables. The first one is reported.
-            let protected = connection.protect(ownership);
-            result = result.and(protected);
+            result = result.and(connection.protect(ownership));
         }
         match result {
-            // A newer Weft may have left expressions that this one cannot write. Inherited tables
+            // A newer Weft may have left expressions that this one cannot write. Inherited parts
             // are soon replaced anyway.
             Err(error) if enforcement.is_inherited() => {
                 tracing::debug!(%error, "cannot protect a table")
@@ -241,74 +385,27 @@ impl Firewall {
         Ok(())
     }
 
-    /// Makes the tables of the latch mark frames, and returns whether they do. Call it after all
-    /// tables have been written. It leaves them closed if a flush has come in between.
-    ///
-    /// # Errors
-    /// Fails like [`Self::converge`].
-    pub fn open_latch(&mut self, latch: &Latch) -> Result<bool, Error> {
-        for family in latch::FAMILIES {
-            let position = self.position(&latch::table_id(family, &self.bridge))?;
-            let is_open =
-                |connection: &Connection| connection.cached().is_some_and(Table::has_base_chain);
-            if !is_open(&self.connections[position].1) {
-                for (component, connection) in &self.connections {
-                    if restricts(*component) && connection.was_removed()? {
-                        return Ok(false);
-                    }
-                }
-            }
-            let (_, connection) = &mut self.connections[position];
-            connection.converge(|found| latch.plan_open(family, &self.bridge, found))?;
-            if !is_open(connection) {
-                return Ok(false);
-            }
-        }
-        Ok(true)
-    }
-
-    /// Changes the tables of [`Stage::Together`] in one transaction. It neither retries nor
-    /// verifies, so call [`Self::converge`] for each table afterwards.
-    ///
-    /// # Errors
-    /// Fails if the kernel rejects the transaction, which then changes nothing.
-    pub fn change_together(&mut self, tables: &[OwnTable<'_>]) -> Result<(), Error> {
-        let mut planned = BTreeMap::new();
-        for table in tables.iter().filter(|table| table.stage == Stage::Together) {
-            let position = self.position(&table.id)?;
-            let plan = self.planner(table);
-            let (_, connection) = &mut self.connections[position];
-            let changes = connection.prepare(plan)?;
-            if !changes.is_empty() {
-                planned.insert(position, (table, changes));
-            }
-        }
-        let was_untracked = !conntrack::has_entries();
-        let mut changing = Vec::new();
-        for (position, (_, connection)) in self.connections.iter_mut().enumerate() {
-            if let Some((_, changes)) = planned.get(&position) {
-                changing.push((connection, changes.clone()));
-            }
-        }
-        Connection::apply_together(&mut changing)?;
-
-        for (table, changes) in planned.values() {
-            self.table_changed(table, changes, was_untracked);
-        }
-        Ok(())
-    }
-
     /// Lists the tables that are named like those of this bridge, but that only another version of
-    /// Weft writes.
+    /// Weft writes. Those with the rules that `enforcement` inherits are left out.
     ///
     /// # Errors
     /// Fails if the kernel rejects the request. A kernel without nf_tables has no tables.
-    pub fn unknown_tables(&self) -> Result<Vec<TableId>, Error> {
-        // The `netdev` tables are ours too, but are not among `connections`.
-        let netdev = [native::table_id, latch::new_ports::table_id].map(|id| id(&self.bridge));
+    pub fn unknown_tables(&self, enforcement: &Enforcement) -> Result<Vec<TableId>, Error> {
+        let mut known = Vec::from(TABLES.map(|table| table.id(&self.bridge)));
+        known.extend([native::table_id, latch::new_ports::table_id].map(|id| id(&self.bridge)));
+        if enforcement.inherits_a_table() {
+            known.extend(self.former_table(pipeline::POLICY_FRAMES));
+        }
+        if enforcement.is_inherited() {
+            let stages = [
+                pipeline::POLICY_FORWARD,
+                pipeline::PERMITS_IN,
+                pipeline::GATEWAY_PERMITS_IN,
+            ];
+            known.extend(stages.into_iter().filter_map(|one| self.former_table(one)));
+        }
         let is_known = |table: &TableId| {
-            let connections = self.connections.iter().map(|(_, one)| one);
-            let mut known = connections.map(Connection::table_id).chain(&netdev);
+            let mut known = known.iter();
             known.any(|one| one.family == table.family && one.name == table.name)
         };
         let mut tables = self.all_tables.read()?;
@@ -317,8 +414,8 @@ impl Firewall {
     }
 
     /// Removes the [unknown tables](Self::unknown_tables), continuing after errors.
-    pub fn remove_unknown_tables(&self, done: &mut Teardown) {
-        let tables = match self.unknown_tables() {
+    pub fn remove_unknown_tables(&self, enforcement: &Enforcement, done: &mut Teardown) {
+        let tables = match self.unknown_tables(enforcement) {
             Ok(tables) => tables,
             Err(error) => {
                 done.errors.push(error);
@@ -333,87 +430,100 @@ impl Firewall {
         }
     }
 
-    /// Tells the conntrack cleaner about the changes to a table. `was_untracked` says that the
-    /// conntrack table was empty before them, which is taken to mean that conntrack was off.
-    fn table_changed(
-        &mut self,
-        table: &OwnTable<'_>,
-        changes: &[TableChange],
-        was_untracked: bool,
-    ) {
-        let has_rules = table.component == Component::Policies && table.stage != Stage::Permits;
-        let is_created = matches!(changes, [TableChange::Create { .. }]);
-        if was_untracked && has_rules && is_created {
-            self.conntrack.policies_began_tracking();
-        }
-        if table.component == Component::SubnetRules && is_created {
-            self.conntrack.subnet_rules_created();
-        }
-        if table.component == Component::HostPorts {
-            self.conntrack.table_changed(changes);
-        }
+    /// Whether a stage was in effect when its table was last read or written.
+    fn calls(&self, stage: Stage) -> bool {
+        ruleset::is_called(self.connection(stage.table).cached(), stage)
     }
 
-    /// Reads a table, unless it is missing or half-created.
-    fn table_in_effect(&self, table_id: &TableId) -> Result<Option<Table>, Error> {
-        Ok(self.observe(table_id)?.table.filter(Table::has_base_chain))
+    fn former_table(&self, stage: Stage) -> Option<TableId> {
+        let (_, family, purpose) = FORMER_TABLES.into_iter().find(|(one, ..)| *one == stage)?;
+        Some(TableId {
+            family,
+            name: table_name(purpose, &self.bridge),
+            what: stage.table.what,
+        })
     }
 
-    /// Returns the source filter in the kernel.
-    pub(crate) fn source_filter(&self) -> Option<Table> {
-        self.table_in_effect(&boundary::table_id(&self.bridge))
-            .ok()?
+    /// Reads the table in which Weft 0.2 has the part of a stage, unless it is half-created.
+    fn former_part(&self, stage: Stage) -> Result<Option<Table>, Error> {
+        let Some(id) = self.former_table(stage) else {
+            return Ok(None);
+        };
+        let (_, state) = self.session.connect(id).observe()?;
+        Ok(state.table.filter(Table::has_base_chain))
+    }
+
+    /// Whether the kernel has such a table.
+    fn had(&self, stage: Stage) -> bool {
+        matches!(self.former_part(stage), Ok(Some(_)))
+    }
+
+    /// Reads the part of a stage, if that is in effect.
+    fn found(&self, stage: Stage) -> Result<Option<Table>, Error> {
+        let connection = self.connection(stage.table);
+        let part = if connection.is_unchanged()? {
+            ruleset::part(connection.cached(), stage)
+        } else {
+            ruleset::part(self.observe(stage.table)?.table.as_ref(), stage)
+        };
+        part.map_or_else(|| self.former_part(stage), |part| Ok(Some(part)))
+    }
+
+    /// Whether the kernel has an earlier run's rules. This reads only the smaller table.
+    pub(crate) fn has_rules(&self) -> bool {
+        let found = self.observe(FRAMES).ok().and_then(|state| state.table);
+        found.is_some_and(|table| table.has_base_chain())
     }
 
     /// Whether the source filter in the kernel is that of an exposed host. A missing one is not.
     pub fn is_host_open(&self) -> bool {
-        self.source_filter()
-            .is_some_and(|table| !boundary::Hidden::is_in(&table))
+        let found = self.found(pipeline::FILTER_INPUT).ok().flatten();
+        found.is_some_and(|table| !boundary::Hidden::is_in(&table))
     }
 
     /// Whether the rules in the kernel give containers external access.
     pub fn masquerades_outward(&self) -> bool {
-        self.observe(&masquerade_table_id(&self.bridge))
-            .is_ok_and(|found| found.table.as_ref().is_some_and(Masquerade::is_outward_in))
+        let found = self.found(pipeline::MASQUERADE).ok().flatten();
+        found.as_ref().is_some_and(Masquerade::is_outward_in)
     }
 
     /// Whether the kernel has rules that enforce policies. Returns `true` if it cannot be read.
     pub fn has_policy_rules(&self) -> bool {
-        match self.table_in_effect(&frames_table_id(&self.bridge)) {
-            Ok(found) => found.is_some(),
-            Err(_) => true,
-        }
+        !matches!(self.found(pipeline::POLICY_FRAMES), Ok(None))
     }
 
     /// Returns the addresses whose ingress policies the kernel evaluates; none after an error.
     pub fn isolated_addresses(&self) -> BTreeSet<IpAddr> {
-        let found = self.table_in_effect(&policy::packets_table_id(&self.bridge));
-        let table = found.ok().flatten();
+        let table = self.found(pipeline::POLICY_FORWARD).ok().flatten();
         table.iter().flat_map(policy::isolated_addresses).collect()
     }
 
     /// Returns the local addresses that the kernel keeps on private networks; none after an error.
     pub fn private_addresses(&self) -> BTreeSet<IpAddr> {
-        let found = self.table_in_effect(&policy::packets_table_id(&self.bridge));
-        let table = found.ok().flatten();
+        let table = self.found(pipeline::POLICY_FORWARD).ok().flatten();
         table.iter().flat_map(policy::private_addresses).collect()
     }
 
     /// Returns the [stamp](crate::Permits::stamp) of the permits in the kernel, if there is one.
     pub fn stamp(&self) -> Option<u32> {
-        for element in self.elements_of_permits(permits::STAMP) {
-            if let Element::Mark(stamp) = element {
-                return Some(stamp);
-            }
-        }
-        None
+        let part = self.found(pipeline::PERMITS_IN).ok()??;
+        let Element::Mark(stamp) = part.sets.get(permits::STAMP.0)?.elements.iter().next()? else {
+            return None;
+        };
+        Some(stamp)
     }
 
     /// Returns the recent ARP requests of ports without a permit, each as the port and the target
     /// address. The router answers them when it grants the permit, to save the container a retry.
     pub(crate) fn dropped_arp_requests(&self) -> Vec<(String, IpAddr)> {
+        let (set, key) = permits::ASKED;
+        let set = format!("{}{set}", pipeline::PERMITS_IN.prefix());
         let mut requests = Vec::new();
-        for element in self.elements_of_permits(permits::ASKED) {
+        for element in self
+            .connection(FRAMES)
+            .elements(&set, key)
+            .unwrap_or_default()
+        {
             if let Element::InterfaceAddress(port, target) = element {
                 requests.push((port, target));
             }
@@ -421,40 +531,13 @@ impl Firewall {
         requests
     }
 
-    /// Reads a set of the table that opens container ports (see `policy::permits`). A failed read
-    /// counts as an empty set, because a kernel without nftables has no such table.
-    fn elements_of_permits(&self, (set, key): (&str, Key)) -> BTreeSet<Element> {
-        let Ok(at) = self.position(&permits::table_id(&self.bridge)) else {
-            return BTreeSet::new();
-        };
-        let (_, connection) = &self.connections[at];
-        connection.elements(set, key).unwrap_or_default()
-    }
-
-    /// Returns the planning function for a table. If this host does not need the table, the
-    /// function plans its removal.
-    fn planner<'a>(
-        &self,
-        table: &'a OwnTable<'a>,
-    ) -> impl Fn(Option<&Table>) -> Vec<TableChange> + use<'a> {
-        let is_needed = !table.only_beside_nat || self.conntrack.others_translate(&table.id.name);
-        let routing = Arc::clone(&self.routing);
-        move |found| {
-            if is_needed {
-                (table.plan)(found, &routing)
-            } else {
-                Table::plan_removal(found, table.id.what)
-            }
-        }
-    }
-
     /// Returns what the rules of all tables have dropped since the last call. The drops of a table
     /// that cannot be read are left for the next call.
     pub fn newly_dropped(&mut self) -> Dropped {
         let mut dropped = Dropped::default();
-        for (position, (_, connection)) in self.connections.iter().enumerate() {
-            let reading = self.readings.entry(position).or_default();
-            if let Err(error) = reading.advance(connection, &mut dropped) {
+        let tables = TABLES.into_iter().zip(&self.connections);
+        for ((table, connection), reading) in tables.zip(&mut self.readings) {
+            if let Err(error) = reading.advance(table, connection, &mut dropped) {
                 tracing::debug!(%error, "failed to read drop counters");
             }
         }
@@ -468,21 +551,16 @@ impl Firewall {
     /// Fails if the tables cannot be read.
     pub fn denied(&self) -> Result<BTreeSet<(u8, SocketAddr, SocketAddr)>, Error> {
         let mut found = BTreeSet::new();
-        for (component, connection) in &self.connections {
-            if *component != Component::Policies {
-                continue;
-            }
-            for (set, key) in denied::sets() {
-                for element in connection.elements(set, key)? {
-                    if let Element::Connection(protocol, mut client, mut server) = element {
-                        if Protocol::ALL.iter().all(|known| *known as u8 != protocol) {
-                            // This protocol has no ports, so the recorded port numbers are
-                            // arbitrary packet bytes.
-                            client.set_port(0);
-                            server.set_port(0);
-                        }
-                        found.insert((protocol, client, server));
+        for (set, key) in denied::sets() {
+            for element in self.connection(PACKETS).elements(set, key)? {
+                if let Element::Connection(protocol, mut client, mut server) = element {
+                    if Protocol::ALL.iter().all(|known| *known as u8 != protocol) {
+                        // This protocol has no ports, so the recorded port numbers are
+                        // arbitrary packet bytes.
+                        client.set_port(0);
+                        server.set_port(0);
                     }
+                    found.insert((protocol, client, server));
                 }
             }
         }
@@ -491,14 +569,14 @@ impl Firewall {
 
     /// Removes all our tables and FORWARD rules, continuing after errors.
     pub(crate) async fn teardown(&mut self, done: &mut Teardown) {
-        for (_, connection) in &mut self.connections {
+        for connection in &mut self.connections {
             match connection.remove() {
                 Ok(true) => done.removed.push(connection.table_id().to_string()),
                 Ok(false) => {}
                 Err(error) => done.errors.push(error.into()),
             }
         }
-        self.remove_unknown_tables(done);
+        self.remove_unknown_tables(&Enforcement::default(), done);
         let report = self.forward.converge(&HostRules::default()).await;
         for change in report.changes {
             done.removed.push(format!(
@@ -511,17 +589,13 @@ impl Firewall {
     }
 }
 
-/// Whether the latch vouches for the tables of a component. Those of VIPs count, because without
-/// them the host's own sockets answer at a VIP.
-fn restricts(component: Component) -> bool {
-    matches!(
-        component,
-        Component::SourceFilter
-            | Component::Policies
-            | Component::PortRules
-            | Component::SubnetRules
-            | Component::VipRules
-    )
+fn position(table: OwnTable) -> usize {
+    let position = TABLES.iter().position(|one| *one == table);
+    position.expect("`TABLES` has every table")
+}
+
+fn has_part_of(parts: &[Part<'_>], table: OwnTable) -> bool {
+    parts.iter().any(|part| part.stage.table == table)
 }
 
 fn ephemeral_ports() -> EphemeralPorts {

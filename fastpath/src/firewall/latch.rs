@@ -1,7 +1,8 @@
 //! The latch: keeps what our rules forbid forbidden while `nft flush ruleset` has removed them.
 //!
 //! A flush leaves traffic control (tc) alone. So filters in tc drop every frame that lacks a mark
-//! (`latch/programs.rs`), and two tables set that mark. The router writes these after all others.
+//! (`latch/programs.rs`), and the last stage of a base chain sets that mark. So it goes with the
+//! rules for which it vouches.
 //!
 //! The bridge itself always has the filters, because rules always restrict what passes between the
 //! overlay and the host. Its ports have them only if a rule restricts what containers receive.
@@ -49,31 +50,26 @@
 pub(super) mod new_ports;
 pub(super) mod programs;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use weft_nftables::ether_type::{ARP, IPV6};
 use weft_nftables::field::{ETHER_DADDR, IIFNAME, META_MARK, OIFNAME};
 use weft_nftables::protocol::ICMPV6;
-use weft_nftables::{
-    Chain, Element, Family, Key, Rule, RuleBuilder, Set, Table, TableChange, TableId,
-};
+use weft_nftables::{Chain, Element, Key, Rule, RuleBuilder, Set, Table};
 
 use super::host_rules::HostRules;
 use crate::MacAddr;
-use crate::names::{BridgeName, GROUP, LATCH, table_name};
-use crate::pipeline::{self, MARK_ARRIVED, MARK_JUDGED};
+use crate::names::{BridgeName, GROUP};
+use crate::pipeline::{self, MARK_ARRIVED, MARK_JUDGED, OwnTable};
 use crate::policy::Enforcement;
+use crate::ruleset;
 
-const WHAT: &str = "latch";
 const ARRIVE: &str = "arrive";
 const LEAVE: &str = "leave";
 const UNMARK: &str = "unmark";
 const UPWARD: &str = "upward";
 const CONFIRM: &str = "confirm";
 const OTHERS: &str = "others";
-
-/// The families of the two tables.
-pub(super) const FAMILIES: [Family; 2] = [Family::Bridge, Family::Inet];
 
 /// What the latch covers besides the bridge itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -111,57 +107,37 @@ impl Latch {
         }
     }
 
-    /// Plans the table without its base chains, which marks nothing yet.
-    pub(super) fn plan_closed(family: Family, bridge: &BridgeName) -> Vec<TableChange> {
-        let bare = Self {
-            mac: MacAddr::ZERO,
-            netfilter: [false; 2],
-            covers_ports: false,
-            completes_checksums: false,
-            others: BTreeSet::new(),
-        };
-        let mut table = bare.table(family, bridge);
-        table.chains.retain(|_, chain| chain.base.is_none());
-        Table::plan(Some(&table), None, WHAT, "closed")
-    }
-
-    /// Plans the rest of an existing table. These changes fail if a flush has removed the table,
-    /// and with it the rules for which it would vouch.
-    pub(super) fn plan_open(
+    /// Builds the latch's part of one table, if the kernel's copy (`found`) is ready for it.
+    ///
+    /// After a flush, the rules must come back one transaction earlier: a packet that has passed
+    /// their hook just before could otherwise be marked just after. And the router cannot restore
+    /// rules that it `inherits`, so it then only keeps a latch, also that of Weft 0.2.
+    pub(super) fn part(
         &self,
-        family: Family,
+        own: OwnTable,
         bridge: &BridgeName,
+        inherits: bool,
         found: Option<&Table>,
-    ) -> Vec<TableChange> {
-        let Some(found) = found else {
-            return Vec::new();
-        };
-        let table = self.table(family, bridge);
-        if found.has_base_chain() {
-            return Table::plan_parts(Some(&table), Some(found), WHAT, "open");
-        }
-        let mut closed = table;
-        let hooked = closed.chains.extract_if(.., |_, one| one.base.is_some());
-        let chains = hooked.collect();
-        let mut changes = Table::plan_parts(Some(&closed), Some(found), WHAT, "closed");
-        changes.push(TableChange::Extend {
-            what: WHAT,
-            chains,
-            sets: BTreeMap::new(),
-        });
-        changes
-    }
-
-    fn table(&self, family: Family, bridge: &BridgeName) -> Table {
+    ) -> Option<Table> {
         let mut table = Table::default();
         let leave = Rule::new("judged").mark_or(MARK_JUDGED).accept();
         add_mapped(&mut table, LEAVE, vec![leave]);
-        if family == Family::Bridge {
+        // No write of only some parts has these two stages.
+        let first_stage = if own == pipeline::FRAMES {
             self.add_frame_rules(&mut table, bridge);
+            pipeline::PORTS_IN
         } else {
             self.add_packet_rules(&mut table, bridge);
-        }
-        table
+            pipeline::FILTER_PREROUTING
+        };
+        let has_rules = !inherits && ruleset::is_called(found, first_stage);
+        let found = found.filter(|found| found.has_base_chain())?;
+        let maps = [
+            LEAVE.to_owned(),
+            pipeline::LATCH_PORTS.prefix().to_owned() + LEAVE,
+        ];
+        let has_latch = maps.iter().any(|map| found.sets.contains_key(map));
+        (has_rules || has_latch).then_some(table)
     }
 
     fn add_frame_rules(&self, table: &mut Table, bridge: &BridgeName) {
@@ -178,10 +154,10 @@ impl Latch {
             Rule::new("ICMPv6").meta_protocol(IPV6).l4proto(ICMPV6),
         ];
         let input = input.chain(foreign.map(|rule| through(rule, ARRIVE)));
-        table.add_chain("input", pipeline::LATCH_ARRIVAL.with(input.collect()));
+        pipeline::LATCH_ARRIVAL.add_to(table, input.collect());
         if self.netfilter.contains(&true) {
             let prerouting = vec![through(to_bridge(), ARRIVE)];
-            table.add_chain("prerouting", pipeline::LATCH_UNICAST.with(prerouting));
+            pipeline::LATCH_UNICAST.add_to(table, prerouting);
         }
         table.add_chain(UPWARD, or_drop(ARRIVE));
         let arrive = vec![
@@ -196,7 +172,7 @@ impl Latch {
             let ours = prefixes.map(|prefix| to_port().starts_with(OIFNAME, prefix));
             let all = ours.into_iter().chain([to_port().oifname_in(OTHERS)]);
             let rules = all.map(|rule| through(rule, LEAVE)).collect();
-            table.add_chain("postrouting", pipeline::LATCH_PORTS.with(rules));
+            pipeline::LATCH_PORTS.add_to(table, rules);
         }
     }
 
@@ -204,11 +180,11 @@ impl Latch {
         let arrived = || Rule::new("from the bridge").mark(MARK_ARRIVED);
         if self.netfilter.contains(&false) {
             let prerouting = vec![arrived().mark_set(0).build()];
-            table.add_chain("prerouting", pipeline::LATCH_UNMARK.with(prerouting));
+            pipeline::LATCH_UNMARK.add_to(table, prerouting);
         }
         if self.covers_ports {
             let input = vec![arrived().goto(CONFIRM)];
-            table.add_chain("input", pipeline::LATCH_INPUT.with(input));
+            pipeline::LATCH_INPUT.add_to(table, input);
         }
 
         // A bridged frame has the mark already, unless another program has overwritten it.
@@ -217,7 +193,7 @@ impl Latch {
             .oifgroup(GROUP)
             .oifname(bridge.as_str());
         let postrouting = vec![through(to_bridge, LEAVE), arrived().goto(CONFIRM)];
-        table.add_chain("postrouting", pipeline::LATCH_BRIDGE.with(postrouting));
+        pipeline::LATCH_BRIDGE.add_to(table, postrouting);
         table.add_chain(CONFIRM, or_drop(UNMARK));
         let unmark = Rule::new("judged").mark_set(0).accept();
         add_mapped(table, UNMARK, vec![unmark]);
@@ -247,13 +223,4 @@ fn or_drop(map: &str) -> Chain {
         through(Rule::new("the rules are in place"), map),
         Rule::new("a flush is under way").drop(),
     ])
-}
-
-/// Identifies one of the two tables.
-pub(super) fn table_id(family: Family, bridge: &BridgeName) -> TableId {
-    TableId {
-        family,
-        name: table_name(LATCH, bridge),
-        what: WHAT,
-    }
 }

@@ -23,15 +23,12 @@ use std::sync::Arc;
 
 use ipnet::{IpNet, Ipv4Net};
 use weft_nftables::field::IP_DADDR;
-use weft_nftables::{
-    Chain, Element, Family, IpVersion, Key, Rule, Set, Table, TableChange, TableId,
-};
+use weft_nftables::{Chain, Element, IpVersion, Key, Rule, Set, Table};
 use weft_problem::DropReason;
 
-use crate::names::{BridgeName, GROUP, table_name};
+use crate::names::GROUP;
 use crate::pipeline;
 
-const WHAT: &str = "leak filter";
 const VRFS: &str = "vrfs";
 
 /// The destinations that only the overlay may carry. The default has none.
@@ -60,17 +57,17 @@ impl LeakFilter {
         used.map(|used| network.max(*used).into()).collect()
     }
 
-    /// Plans the table. The interfaces of `vrfs` have an address space of their own.
-    pub(super) fn plan(&self, vrfs: &BTreeSet<String>, found: Option<&Table>) -> Vec<TableChange> {
+    /// Builds the table. The interfaces of `vrfs` have an address space of their own.
+    pub(super) fn table(&self, vrfs: &BTreeSet<String>) -> Option<Table> {
         if self.ranges.is_empty() {
-            return Table::plan_removal(found, WHAT);
+            return None;
         }
         let mut table = Table::default();
         let rules = self.ranges.iter().map(|range| {
             let rule = Rule::new("to the range").inet_daddr(*range);
             rule.oifgroup_not(GROUP).goto("leaving")
         });
-        table.add_chain("postrouting", pipeline::LEAKS.with(rules.collect()));
+        pipeline::LEAKS.add_to(&mut table, rules.collect());
         let mut leaving = leaving();
         if !vrfs.is_empty() {
             table.add_set(VRFS, Set::interfaces(vrfs));
@@ -83,7 +80,7 @@ impl LeakFilter {
             let elements = prefixes.map(|net| Element::Address(net.addr().into()));
             table.add_set(name, Set::new(Key::Ipv4, elements.collect()));
         }
-        Table::plan(Some(&table), found, WHAT, "for the addresses in use")
+        Some(table)
     }
 }
 
@@ -98,12 +95,4 @@ fn leaving() -> Chain {
             .accept(),
         Rule::new(DropReason::ForeignRoute).counter().drop(),
     ])
-}
-
-pub(super) fn table_id(bridge: &BridgeName) -> TableId {
-    TableId {
-        family: Family::Inet,
-        name: table_name("leaks", bridge),
-        what: WHAT,
-    }
 }

@@ -151,15 +151,14 @@ impl Fastpath {
     }
 
     /// Whether sleeve may forward before the first convergence: the router's previous run has left
-    /// the sleeve veth pair up, and its nftables rules are still in force. The VXLAN source filter
-    /// serves as the sign that the ruleset was not flushed.
+    /// the sleeve veth pair up, and its nftables rules are still in force.
     pub async fn can_forward(&self) -> bool {
         let Ok(actual) = self.observe_links().await else {
             return false;
         };
         let capture = actual.links.get(&self.bridge.capture());
         let is_up = capture.is_some_and(|link| link.flags.get(&Flag::Up) == Some(&true));
-        is_up && self.firewall.source_filter().is_some()
+        is_up && self.firewall.has_rules()
     }
 
     /// Returns the changes that converging to `desired` would make, without applying them.

@@ -54,22 +54,16 @@ pub(super) fn table(nat: &Nat) -> Table {
     let outward = to_peers.chain(local.iter().flat_map(reserve_here));
 
     let mut table = Table::default();
-    table.add_chain("reserved-in", pipeline::RESERVED_IN.with(inward.collect()));
-    table.add_chain(
-        "reserved-out",
-        pipeline::RESERVED_OUT.with(outward.collect()),
-    );
+    pipeline::RESERVED_IN.add_to(&mut table, inward.collect());
+    pipeline::RESERVED_OUT.add_to(&mut table, outward.collect());
     if !nat.publishes() {
         return table;
     }
 
-    table.add_chain("prerouting", prerouting());
-    table.add_chain("output", output());
+    pipeline::HOST_PORTS_IN.add_to(&mut table, prerouting());
+    pipeline::HOST_PORTS_OUT.add_to(&mut table, output());
     table.add_chain(PUBLISHED, published());
-    table.add_chain(
-        "postrouting",
-        pipeline::HOST_PORT_HAIRPIN.with(vec![masquerade_hairpin()]),
-    );
+    pipeline::HOST_PORT_HAIRPIN.add_to(&mut table, vec![masquerade_hairpin()]);
     for map in NatMap::ALL {
         table.add_set(name(map), map.with(nat.translations()));
     }
@@ -105,8 +99,8 @@ fn to_reserved(ip: IpVersion, port: &HostPort) -> RuleBuilder {
         .dport(port.port)
 }
 
-fn prerouting() -> Chain {
-    pipeline::HOST_PORTS_IN.with(vec![
+fn prerouting() -> Vec<Rule> {
+    vec![
         Rule::new("not published").dport_not_in(PORTS).accept(),
         Rule::new("loopback destination")
             .inet_daddr(LOOPBACK)
@@ -117,17 +111,17 @@ fn prerouting() -> Chain {
             .ct_label_set(HAIRPIN)
             .build(),
         Rule::new("to this host").fib_daddr_local().goto(PUBLISHED),
-    ])
+    ]
 }
 
-fn output() -> Chain {
-    pipeline::HOST_PORTS_OUT.with(vec![
+fn output() -> Vec<Rule> {
+    vec![
         Rule::new("from this host")
             .dport_in(PORTS)
             .fib_daddr_local()
             .ct_label_set(HAIRPIN)
             .goto(PUBLISHED),
-    ])
+    ]
 }
 
 fn published() -> Chain {

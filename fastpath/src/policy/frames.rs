@@ -110,9 +110,9 @@ pub(super) fn table(
         not_isolated.accept()
     };
     let forward = forward(bridge, not_isolated);
-    table.add_chain("forward", pipeline::POLICY_FRAMES.with(forward));
+    pipeline::POLICY_FRAMES.add_to(&mut table, forward);
     if others().next().is_some() {
-        table.add_chain("prerouting", pipeline::POLICY_FRAMES_IN.with(prerouting()));
+        pipeline::POLICY_FRAMES_IN.add_to(&mut table, prerouting());
     }
     with_counters(table)
 }

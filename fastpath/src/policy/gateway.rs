@@ -21,36 +21,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use weft_nftables::field::{IIFNAME, OIFNAME};
-use weft_nftables::{Element, Family, IpVersion, Rule, Set, Table, TableChange, TableId};
+use weft_nftables::{Element, IpVersion, Rule, Set, Table, TableChange};
 use weft_problem::DropReason;
 
 use super::{Grant, icmp};
 use crate::drops::{Blame, DropExt as _, with_counters};
-use crate::names::{BridgeName, GATEWAY_BRIDGE, table_name};
+use crate::names::GATEWAY_BRIDGE;
 use crate::pipeline;
 
-const WHAT: &str = "permits on Docker's gateway bridge";
 const PERMITS: &str = "permits";
 
-pub(crate) fn table_id(bridge: &BridgeName) -> TableId {
-    TableId {
-        family: Family::Inet,
-        name: table_name("permit", bridge),
-        what: WHAT,
-    }
-}
-
-/// Returns the changes that reconcile the table. `wanted` has the addresses of each container by
-/// its host veth, and `isolated` the host veths of the containers that need rules.
-pub(super) fn plan(
-    wanted: Option<&BTreeMap<String, BTreeSet<IpAddr>>>,
+/// Builds the part. `wanted` has the addresses of each container by its host veth, `isolated` the
+/// host veths of the containers that need rules, and `found` is the part in the kernel.
+pub(super) fn part(
+    wanted: &BTreeMap<String, BTreeSet<IpAddr>>,
     isolated: &BTreeSet<String>,
     grant: Grant,
     found: Option<&Table>,
-) -> Vec<TableChange> {
-    let Some(wanted) = wanted else {
-        return Table::plan_removal(found, WHAT);
-    };
+) -> Table {
     let is_open = |address: IpAddr| {
         // Without the table every address is open, so creating it opens none.
         let Some(found) = found else { return true };
@@ -63,7 +51,8 @@ pub(super) fn plan(
         let may_add = match grant {
             Grant::Nothing => false,
             Grant::Unrestricted => !isolated.contains(port),
-            Grant::All => true,
+            Grant::OnlyUnrestricted if isolated.contains(port) => continue,
+            Grant::OnlyUnrestricted | Grant::All => true,
         };
         addresses.extend(
             own.iter()
@@ -71,8 +60,7 @@ pub(super) fn plan(
                 .filter(|address| may_add || is_open(*address)),
         );
     }
-    let summary = format!("{} containers", wanted.len());
-    Table::plan_parts(Some(&table(&addresses)), found, WHAT, &summary)
+    table(&addresses)
 }
 
 /// Whether these changes to the table give a permit to one of the `addresses`.
@@ -116,31 +104,23 @@ fn table(addresses: &BTreeSet<IpAddr>) -> Table {
         );
         table.add_set(permits, Set::addresses(ip, addresses));
     }
-    table.add_chain("prerouting", pipeline::GATEWAY_PERMITS_IN.with(from));
-    table.add_chain("postrouting", pipeline::GATEWAY_PERMITS_OUT.with(to));
+    pipeline::GATEWAY_PERMITS_IN.add_to(&mut table, from);
+    pipeline::GATEWAY_PERMITS_OUT.add_to(&mut table, to);
     with_counters(table)
 }
 
 #[cfg(test)]
 mod tests {
-    use weft_nftables::TableState;
-
     use super::*;
 
     #[test]
     fn an_address_opens_only_after_its_rules_are_in_effect() {
-        let mut kernel = TableState::default();
+        let mut kernel = None;
         let mut write = |containers: &[u8], grant| {
             let own = |last: &u8| (last.to_string(), [IpAddr::from([172, 18, 0, *last])].into());
             let wanted = containers.iter().map(own).collect();
-            let changes = plan(
-                Some(&wanted),
-                &["5".to_owned()].into(),
-                grant,
-                kernel.table.as_ref(),
-            );
-            changes.iter().for_each(|change| kernel.after(change));
-            kernel.table.as_ref().unwrap().sets["permits-4"]
+            let part = part(&wanted, &["5".to_owned()].into(), grant, kernel.as_ref());
+            kernel.insert(part).sets["permits-4"]
                 .elements
                 .iter()
                 .count()
@@ -153,5 +133,6 @@ mod tests {
         assert_eq!(write(&[2, 4, 5], Grant::Nothing), 1);
         assert_eq!(write(&[2, 4, 5], Grant::Unrestricted), 2);
         assert_eq!(write(&[2, 4, 5], Grant::All), 3);
+        assert_eq!(write(&[2, 4, 5], Grant::OnlyUnrestricted), 2);
     }
 }

@@ -74,7 +74,7 @@ fn add_other_bridges(table: &mut Table, isolated: &[Isolated<'_>]) -> Vec<Rule> 
         input.push(rule().ip_saddr_in(ip, &set).goto(EVALUATE));
         output.push(rule().ip_daddr_in(ip, &set).goto(EVALUATE));
     }
-    table.add_chain("input", pipeline::POLICY_INPUT.with(input));
+    pipeline::POLICY_INPUT.add_to(table, input);
     output
 }
 
@@ -118,7 +118,7 @@ fn add_egress(table: &mut Table, isolated: &[Isolated<'_>]) -> Option<Rule> {
             .goto(EGRESS),
     );
 
-    table.add_chain("to-host", pipeline::POLICY_TO_HOST.with(input));
+    pipeline::POLICY_TO_HOST.add_to(table, input);
     table.add_chain(EGRESS, Chain::regular(egress()));
     table.add_chain(PICKUP, Chain::regular(midstream::label_rules()));
     Some(Rule::new("to a container").oifgroup(GROUP).jump(PICKUP))

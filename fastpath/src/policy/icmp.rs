@@ -44,7 +44,7 @@ pub(super) fn dispatch_rules() -> Vec<Rule> {
             .nfproto(IpVersion::V6)
             .with(is_to_link_local_group)
             .ct_state(state::UNTRACKED)
-            .accept(),
+            .return_(),
     ];
     rules.extend(error_rules());
     rules
@@ -55,7 +55,7 @@ pub(super) fn accept_neighbour_discovery() -> Rule {
     Rule::new("neighbour discovery")
         .nfproto(IpVersion::V6)
         .with(is_neighbour_discovery)
-        .accept()
+        .return_()
 }
 
 /// Returns the rules that send ICMP errors to their own chains.
@@ -96,9 +96,6 @@ pub(super) fn add_to(table: &mut Table, ranges: &[IpNet], lookups: Lookups) {
 /// An error is accepted if it comes from the other end of its connection. nftables cannot compare
 /// two addresses, so one rule adds the expected address to a set, and a later rule looks up the
 /// actual sender in that set.
-///
-/// The chain always ends in a verdict. If it returned, the caller would mark the related connection
-/// as allowed.
 fn errors(ip: IpVersion, ranges: &[IpNet], lookups: Lookups) -> Vec<Rule> {
     let directions = [CtDirection::Original, CtDirection::Reply];
     let expected = ip.name(ERROR);
@@ -106,7 +103,7 @@ fn errors(ip: IpVersion, ranges: &[IpNet], lookups: Lookups) -> Vec<Rule> {
     let mut rules = vec![
         Rule::new("routed through this host")
             .iifname_not_in(BRIDGES)
-            .accept(),
+            .return_(),
     ];
     for direction in directions {
         let other_end = Field::ct_saddr(direction, ip);
@@ -122,14 +119,13 @@ fn errors(ip: IpVersion, ranges: &[IpNet], lookups: Lookups) -> Vec<Rule> {
         Rule::new("from the other end")
             .nfproto(ip)
             .in_set([ip.source(), ip.destination()], &expected)
-            .accept(),
+            .return_(),
     );
 
     // "Packet too big" stands between the two lookups, so that only egress policies apply to it.
     rules.extend(lookups.rules(Direction::Egress, End::Client));
     rules.extend(directions.map(|direction| accept_too_big(ip, direction, ranges)));
     rules.extend(lookups.rules(Direction::Ingress, End::Client));
-    rules.push(Rule::new("allowed").accept());
     rules
 }
 
@@ -147,5 +143,5 @@ fn accept_too_big(ip: IpVersion, direction: CtDirection, ranges: &[IpNet]) -> Ru
             rule = rule.ne(Field::ct_saddr(direction, ip), *range);
         }
     }
-    rule.accept()
+    rule.return_()
 }

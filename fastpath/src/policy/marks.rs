@@ -28,9 +28,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use weft_nftables::field::{CT_MARK, IIFNAME, OIFNAME};
 use weft_nftables::{Chain, Element, Key, Rule, RuleBuilder, Set, Table, state};
 
-use super::{EVALUATE, FORWARD};
+use super::EVALUATE;
 use crate::names::BridgeName;
-use crate::pipeline::VERDICT_MARKS;
+use crate::pipeline::{POLICY_FORWARD, VERDICT_MARKS};
 
 const CURRENT: &str = "current";
 /// The bits that distinguish our marks from those of other programs.
@@ -48,22 +48,19 @@ impl Marks {
         Self(Arc::new(version.into()))
     }
 
-    /// Returns the table with the caching rules added, using a new mark that no connection has yet.
-    pub(super) fn add_to(&self, table: &Table, bridge: &BridgeName) -> Table {
+    /// Takes a new mark, which no connection has yet.
+    pub(super) fn renew(&self) {
         self.0.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Returns the table with the caching rules added, using the latest mark.
+    pub(super) fn add_to(&self, table: &Table, bridge: &BridgeName) -> Table {
         let mark = self.latest();
         let mut table = table.clone();
         table.add_set(CURRENT, current(mark));
-        table.add_chain(FORWARD, forward(&table.chains[FORWARD], bridge, mark));
+        let forward = forward(&table.chains[POLICY_FORWARD.chain()], bridge, mark);
+        POLICY_FORWARD.add_to(&mut table, forward);
         table
-    }
-
-    /// Whether the table in the kernel is the desired one, with the latest mark.
-    pub(super) fn is_written(&self, found: &Table, wanted: &Table, bridge: &BridgeName) -> bool {
-        let mark = self.latest();
-        found.chains.get(FORWARD) == Some(&forward(&wanted.chains[FORWARD], bridge, mark))
-            && found.sets.get(CURRENT) == Some(&current(mark))
-            && equal_except_marks(found, wanted)
     }
 
     fn latest(&self) -> u32 {
@@ -86,12 +83,18 @@ fn current(mark: u32) -> Set {
     Set::new(Key::Mark, [Element::Mark(mark)].into())
 }
 
-/// Returns the `forward` chain with the verdict caching rules added around the policy evaluation.
+/// Returns the rules of `forward`, with those that cache verdicts around the policy evaluation.
 /// Only connections between containers are marked, because policy routing may depend on the mark of
 /// any other connection.
-fn forward(evaluation: &Chain, bridge: &BridgeName, mark: u32) -> Chain {
+fn forward(evaluation: &Chain, bridge: &BridgeName, mark: u32) -> Vec<Rule> {
     let bridge = padded(bridge);
-    let allowed = || Rule::new("allowed").eq(IIFNAME, bridge).eq(OIFNAME, bridge);
+    // An ICMP error may pass although the connection that it is about may not.
+    let allowed = || {
+        Rule::new("allowed")
+            .ct_state(state::NEW | state::ESTABLISHED)
+            .eq(IIFNAME, bridge)
+            .eq(OIFNAME, bridge)
+    };
     let has_our_mark = |rule: RuleBuilder| rule.bits_eq(CT_MARK, OUR_MARKS_MASK, VERDICT_MARKS);
 
     let mut rules = vec![
@@ -110,10 +113,7 @@ fn forward(evaluation: &Chain, bridge: &BridgeName, mark: u32) -> Chain {
             .not_in_set(CT_MARK, CURRENT)
             .jump(EVALUATE),
     ]);
-    Chain {
-        base: evaluation.base.clone(),
-        rules,
-    }
+    rules
 }
 
 /// Returns the bridge name padded to `IFNAMSIZ`, as the kernel compares it.
@@ -122,20 +122,4 @@ fn padded(bridge: &BridgeName) -> [u8; libc::IFNAMSIZ] {
     let mut padded = [0; libc::IFNAMSIZ];
     padded[..name.len()].copy_from_slice(name);
     padded
-}
-
-/// Whether two tables are equal apart from their marks.
-fn equal_except_marks(one: &Table, other: &Table) -> bool {
-    fn chains(table: &Table) -> impl Iterator<Item = impl PartialEq> {
-        table.chains.iter().filter(|(name, _)| *name != FORWARD)
-    }
-    fn sets(table: &Table) -> impl Iterator<Item = impl PartialEq> {
-        let sets = table.sets.iter().filter(|(name, _)| *name != CURRENT);
-        sets.map(|(name, set)| {
-            // The elements of a dynamic set belong to the kernel.
-            let elements = (!set.is_dynamic()).then_some(&set.elements);
-            (name, set.kind(), elements)
-        })
-    }
-    one.flags == other.flags && sets(one).eq(sets(other)) && chains(one).eq(chains(other))
 }

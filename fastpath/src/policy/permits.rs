@@ -41,14 +41,12 @@ use std::net::IpAddr;
 
 use weft_nftables::ether_type::ARP;
 use weft_nftables::field::{ARP_DADDR_IP, IIFNAME, OIFNAME};
-use weft_nftables::{Chain, Element, Family, Key, Rule, Set, Table, TableChange, TableId};
+use weft_nftables::{Chain, Element, Key, Rule, Set, Table, TableChange};
 use weft_problem::DropReason;
 
 use crate::drops::{Blame, DropExt as _, with_counters};
-use crate::names::{BridgeName, GROUP, table_name};
+use crate::names::{BridgeName, GROUP};
 use crate::pipeline;
-
-const WHAT: &str = "permits of containers";
 
 const PERMITS: &str = "permits";
 const CLOSED: &str = "closed";
@@ -84,6 +82,8 @@ pub enum Grant {
     Nothing,
     /// Those of the containers that need no rules, because the rules could not be written.
     Unrestricted,
+    /// The same, and the others lose theirs, because the kernel has no earlier rules either.
+    OnlyUnrestricted,
     /// All, because the rules are in effect.
     All,
 }
@@ -140,8 +140,8 @@ impl Permits {
             Rule::new(DropReason::PolicyPending).drop_counted(Blame::InputPort),
         ];
 
-        table.add_chain("prerouting", pipeline::PERMITS_IN.with(from));
-        table.add_chain("postrouting", pipeline::PERMITS_OUT.with(to));
+        pipeline::PERMITS_IN.add_to(&mut table, from);
+        pipeline::PERMITS_OUT.add_to(&mut table, to);
         table.add_chain(FROM_CLOSED, Chain::regular(from_closed));
         with_counters(table)
     }
@@ -184,52 +184,42 @@ impl Permits {
 /// Whether these changes to the table open a port.
 pub(crate) fn opens(changes: &[TableChange], port: &str) -> bool {
     let port = Element::Interface(port.to_owned());
+    let is = |set: &str, name| set.strip_prefix(pipeline::PERMITS_IN.prefix()) == Some(name);
     changes.iter().any(|change| {
         if let TableChange::Add { set, elements, .. } = change {
-            set == PERMITS && elements.contains(&port)
+            is(set, PERMITS) && elements.contains(&port)
         } else if let TableChange::Remove { set, elements, .. } = change {
-            set == CLOSED && elements.contains(&port)
+            is(set, CLOSED) && elements.contains(&port)
         } else {
             false
         }
     })
 }
 
-pub(crate) fn table_id(bridge: &BridgeName) -> TableId {
-    TableId {
-        family: Family::Bridge,
-        name: table_name("permit", bridge),
-        what: WHAT,
-    }
-}
-
-/// Returns the changes that reconcile the table. `isolated` are the host veths of the containers
-/// that need rules.
-pub(super) fn plan(
-    wanted: Option<&Permits>,
+/// Builds the part. `isolated` are the host veths of the containers that need rules, and `found` is
+/// the part in the kernel.
+pub(super) fn table(
+    wanted: &Permits,
     isolated: &BTreeSet<String>,
     grant: Grant,
     bridge: &BridgeName,
     found: Option<&Table>,
-) -> Vec<TableChange> {
-    let Some(wanted) = wanted else {
-        return Table::plan_removal(found, WHAT);
+) -> Table {
+    let mut permits = match grant {
+        Grant::Nothing => wanted.limited(found, |_| false),
+        Grant::Unrestricted | Grant::OnlyUnrestricted => {
+            wanted.limited(found, |port| !isolated.contains(port))
+        }
+        Grant::All => return wanted.table(bridge),
     };
-    let table = match grant {
-        Grant::Nothing => wanted.limited(found, |_| false).table(bridge),
-        Grant::Unrestricted => wanted
-            .limited(found, |port| !isolated.contains(port))
-            .table(bridge),
-        Grant::All => wanted.table(bridge),
-    };
-    let summary = format!("{} containers", wanted.ports.len());
-    Table::plan_parts(Some(&table), found, WHAT, &summary)
+    if grant == Grant::OnlyUnrestricted {
+        permits.ports.retain(|port| !isolated.contains(port));
+    }
+    permits.table(bridge)
 }
 
 #[cfg(test)]
 mod tests {
-    use weft_nftables::TableState;
-
     use super::*;
 
     fn names(names: &[&str]) -> BTreeSet<String> {
@@ -239,22 +229,16 @@ mod tests {
     #[test]
     fn a_port_opens_only_after_its_rules_are_in_effect() {
         let bridge = BridgeName::default();
-        let mut kernel = TableState::default();
+        let mut kernel = None;
         let mut write = |ports: &[&str], grant| {
             let wanted = Permits {
                 ports: names(ports),
                 stamp: Some(7),
                 ..Permits::default()
             };
-            let changes = plan(
-                Some(&wanted),
-                &names(&["isolated"]),
-                grant,
-                &bridge,
-                kernel.table.as_ref(),
-            );
-            changes.iter().for_each(|change| kernel.after(change));
-            let sets = &kernel.table.as_ref().unwrap().sets;
+            let isolated = names(&["isolated"]);
+            let part = table(&wanted, &isolated, grant, &bridge, kernel.as_ref());
+            let sets = &kernel.insert(part).sets;
             (
                 sets[PERMITS].elements.iter().count(),
                 sets[STAMP.0].elements.iter().count(),
@@ -270,5 +254,6 @@ mod tests {
         assert_eq!(write(&next, Grant::Unrestricted), (2, 0));
         assert_eq!(write(&next, Grant::All), (3, 1));
         assert_eq!(write(&next, Grant::Nothing), (3, 1));
+        assert_eq!(write(&next, Grant::OnlyUnrestricted), (2, 1));
     }
 }

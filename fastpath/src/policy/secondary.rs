@@ -20,16 +20,14 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use weft_nftables::ether_type::IPV4;
 use weft_nftables::protocol::{TCP, UDP};
-use weft_nftables::{Family, IpVersion, Rule, RuleBuilder, Set, Table, TableId};
+use weft_nftables::{Family, IpVersion, Rule, RuleBuilder, Set, Table};
 use weft_problem::DropReason;
 
 use crate::MacAddr;
 use crate::drops::{Blame, DropExt as _, with_counters};
-use crate::names::{BridgeName, table_name};
 use crate::nat::LOOPBACK;
 use crate::pipeline;
 
-pub(crate) const WHAT: &str = "filter for secondary interfaces of containers";
 pub(crate) const INTERFACES: &str = "interfaces";
 
 /// The secondary interfaces of all containers of this host.
@@ -113,14 +111,6 @@ pub struct BridgePort {
     pub pinned_mac: Option<MacAddr>,
 }
 
-pub(crate) fn table_id(family: Family, bridge: &BridgeName) -> TableId {
-    TableId {
-        family,
-        name: table_name("other", bridge),
-        what: WHAT,
-    }
-}
-
 /// Builds the table (`bridge` or `inet`) that blocks secondary interfaces from the mesh ports.
 pub(crate) fn table(
     family: Family,
@@ -154,13 +144,13 @@ pub(crate) fn table(
         }
     }
 
-    let base = if family == Family::Bridge {
+    let stage = if family == Family::Bridge {
         pipeline::SECONDARY_FRAMES
     } else {
         pipeline::SECONDARY_PACKETS
     };
     let mut table = Table::default();
-    table.add_chain("prerouting", base.with(rules));
+    stage.add_to(&mut table, rules);
     table.add_set(INTERFACES, Set::interfaces(ingress));
     with_counters(table)
 }

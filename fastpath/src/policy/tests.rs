@@ -2,10 +2,11 @@
 //! rules allow.
 
 use serde_json::{Value, json};
-use weft_nftables::{Expression, TableState};
+use weft_nftables::{Expression, TableChange, TableState};
 use weft_policy::{Kind, Object, Objects, Pod, labels};
 
 use super::*;
+use crate::pipeline::Stage;
 
 thread_local! {
     /// Each test is one router.
@@ -57,23 +58,31 @@ fn enforcement(objects: &Objects, here: &[u8]) -> Enforcement {
     )
 }
 
+fn plan(wanted: &Enforcement, stage: Stage, found: Option<&Table>) -> Vec<TableChange> {
+    let part = match stage == pipeline::POLICY_FORWARD {
+        true => wanted.packets_part(found),
+        false => wanted.frames_part(),
+    };
+    ruleset::plan(stage.table, vec![(stage, part)], found)
+}
+
 /// Applies the plan to a model of the kernel, and returns it as text, without the version bump that
 /// every change has.
 fn step(found: &mut [TableState; 2], wanted: &Enforcement) -> Vec<String> {
     let changes = found.iter().all(|state| state.table.is_some()) && !wanted.is_empty();
     let mut lines = Vec::new();
-    for (plan, state) in [Enforcement::plan_packets, Enforcement::plan_frames]
+    for (stage, state) in [pipeline::POLICY_FORWARD, pipeline::POLICY_FRAMES]
         .into_iter()
         .zip(found)
     {
-        for change in plan(wanted, state.table.as_ref()) {
+        for change in plan(wanted, stage, state.table.as_ref()) {
             lines.push(change.to_string());
             state.after(&change);
         }
-        assert_eq!(plan(wanted, state.table.as_ref()), []);
+        assert_eq!(plan(wanted, stage, state.table.as_ref()), []);
     }
     let is_version = |line: &mut String| {
-        line.contains(" current: ") || line == "network policies: rewrite 1 chains"
+        line.contains(" current: ") || line == "rules for packets: rewrite forward"
     };
     let version: Vec<String> = lines.extract_if(.., is_version).collect();
     assert_eq!(version.len(), if changes { 3 } else { 0 }, "{version:?}");
@@ -106,10 +115,7 @@ fn a_new_container_is_a_few_elements_and_a_policy_is_a_few_chains() {
         &mut found,
         &enforcement(&objects(3, std::slice::from_ref(&odd)), &[1]),
     );
-    assert_eq!(
-        first[0],
-        "create the network policies: 1 policies isolate 1 containers here"
-    );
+    assert!(first[0].starts_with("create the rules for packets"));
     assert_eq!(first.len(), 2);
     // A remote container joins the group that may connect.
     let elsewhere = step(
@@ -134,7 +140,7 @@ fn a_new_container_is_a_few_elements_and_a_policy_is_a_few_chains() {
         &mut found,
         &enforcement(&objects(4, &[odd.clone(), even]), &[1, 2, 3]),
     );
-    assert_eq!(more[0], "network policies: add 4 chains and 1 sets");
+    assert_eq!(more[0], "rules for packets: add 4 chains and 1 sets");
     assert!(
         !more
             .iter()
@@ -143,14 +149,14 @@ fn a_new_container_is_a_few_elements_and_a_policy_is_a_few_chains() {
     );
     let less = step(&mut found, &enforcement(&objects(4, &[odd]), &[1, 3]));
     assert!(
-        less.contains(&"network policies: remove 4 chains and 1 sets".to_owned()),
+        less.contains(&"rules for packets: remove 4 chains and 1 sets".to_owned()),
         "{less:?}"
     );
     assert_eq!(
         step(&mut found, &Enforcement::default()),
         [
-            "delete the network policies",
-            "delete the network policies for broadcasts"
+            "delete the rules for packets",
+            "delete the rules for frames"
         ]
     );
 }
@@ -162,7 +168,11 @@ fn policies_that_come_back_do_not_trust_what_they_have_allowed_before() {
     step(&mut found, &enforcement(&objects, &[1]));
     let first = found[0].table.clone().unwrap();
     assert_eq!(
-        enforcement(&objects, &[1]).plan_packets(Some(&first)),
+        plan(
+            &enforcement(&objects, &[1]),
+            pipeline::POLICY_FORWARD,
+            Some(&first)
+        ),
         [],
         "the same policies keep their mark"
     );

@@ -19,17 +19,15 @@
 //!
 //! When Docker or an administrator sets `ip_forward`, the restriction ends.
 
-use weft_nftables::{Family, IpVersion, Rule, Set, Table, TableChange, TableId, status};
+use weft_nftables::{IpVersion, Rule, Set, Table, status};
 use weft_problem::DropReason;
 
 use super::routing::HostRouting;
 use super::rules::is_bridged;
 use super::{HERE, SubnetRoutes, mark};
-use crate::names::{BridgeName, GROUP, table_name};
+use crate::names::{BridgeName, GROUP};
 use crate::pipeline;
 use crate::vip::egress::icmp_redirect;
-
-const WHAT: &str = "forwarding filter";
 
 /// The forwarding of one IP version on one interface.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -61,28 +59,8 @@ impl HostRouting {
     }
 }
 
-pub(crate) fn table_id(bridge: &BridgeName) -> TableId {
-    TableId {
-        family: Family::Inet,
-        name: table_name("forwarding", bridge),
-        what: WHAT,
-    }
-}
-
-/// Returns the changes that bring the table in the kernel (`found`) to the desired state.
-pub(crate) fn plan(
-    subnets: &SubnetRoutes,
-    has_kube_proxy: bool,
-    host: &HostRouting,
-    bridge: &BridgeName,
-    found: Option<&Table>,
-) -> Vec<TableChange> {
-    let wanted = (!host.opened.is_empty()).then(|| table(subnets, has_kube_proxy, host, bridge));
-    let summary = format!("{} interfaces", host.opened.len());
-    Table::plan(wanted.as_ref(), found, WHAT, &summary)
-}
-
-fn table(
+/// Builds the part.
+pub(crate) fn table(
     subnets: &SubnetRoutes,
     has_kube_proxy: bool,
     host: &HostRouting,
@@ -133,7 +111,7 @@ fn table(
         output.push(icmp_redirect(ip).oifname_in(&opened).drop());
         table.add_set(opened, Set::interfaces(host.opened(ip)));
     }
-    table.add_chain("forward", pipeline::NOT_A_ROUTER.with(forward));
-    table.add_chain("output", pipeline::NIC_REDIRECTS.with(output));
+    pipeline::NOT_A_ROUTER.add_to(&mut table, forward);
+    pipeline::NIC_REDIRECTS.add_to(&mut table, output);
     table
 }

@@ -45,15 +45,14 @@ use ipnet::IpNet;
 use weft_nftables::field::{ETHER_DADDR, ETHER_SADDR, Field, TCP_FLAGS};
 use weft_nftables::protocol::TCP;
 use weft_nftables::{
-    Chain, CtDirection, Family, IpVersion, Label, Rule, RuleBuilder, Set, Table, TableChange,
-    TableId, state, status,
+    Chain, CtDirection, IpVersion, Label, Rule, RuleBuilder, Set, Table, state, status,
 };
 use weft_problem::DropReason;
 
 use super::routing::HostRouting;
 use super::{HERE, NOWHERE, NextHop, SubnetRoutes, mark};
 use crate::MacAddr;
-use crate::names::{BridgeName, GROUP, table_name};
+use crate::names::{BridgeName, GROUP};
 use crate::nat::Reserved;
 use crate::pipeline::{
     self, BY_ANNOUNCER, BY_NIC, FROM_GUEST, MARK_UNDERLAY, MarkExt as _, route_marks_of,
@@ -61,18 +60,9 @@ use crate::pipeline::{
 use crate::vip::DesiredVips;
 use crate::vip::egress::{marked, suppress_redirects};
 
-const WHAT: &str = "subnet routes";
 const BRIDGES: &str = "bridges";
 /// The TCP flag.
 const SYN: u8 = 2;
-
-pub(crate) fn table_id(bridge: &BridgeName) -> TableId {
-    TableId {
-        family: Family::Inet,
-        name: table_name("subnets", bridge),
-        what: WHAT,
-    }
-}
 
 /// The inputs of the table.
 pub(crate) struct SubnetRules<'a> {
@@ -84,15 +74,8 @@ pub(crate) struct SubnetRules<'a> {
 }
 
 impl SubnetRules<'_> {
-    /// Returns the changes that bring the table in the kernel (`found`) to the desired state.
-    pub(crate) fn plan(&self, found: Option<&Table>) -> Vec<TableChange> {
-        let has_subnets = self.subnets.prefixes().next().is_some();
-        let wanted = has_subnets.then(|| self.table());
-        let summary = format!("{} subnets", self.subnets.routes.len());
-        Table::plan_parts(wanted.as_ref(), found, WHAT, &summary)
-    }
-
-    fn table(&self) -> Table {
+    /// Builds the part.
+    pub(crate) fn table(&self) -> Table {
         let numbers = self.subnets.numbered();
         let mut arrival = vec![
             Rule::new("through the overlay")
@@ -140,8 +123,8 @@ impl SubnetRules<'_> {
 
         let mut table = Table::default();
         self.add_sets(&mut table);
-        table.add_chain("prerouting", pipeline::ROUTE_MARK.with(self.prerouting()));
-        table.add_chain("own-replies", pipeline::ROUTE_REPLIES.with(output));
+        pipeline::ROUTE_MARK.add_to(&mut table, self.prerouting());
+        pipeline::ROUTE_REPLIES.add_to(&mut table, output);
         table.add_chain("arrival", Chain::regular(arrival));
         table.add_chain("by-nic", Chain::regular(by_nic()));
         table.add_chain("replies", Chain::regular(self.replies()));
@@ -151,16 +134,13 @@ impl SubnetRules<'_> {
         table.add_chain("machine", Chain::regular(self.machine()));
         table.add_chain("select", Chain::regular(self.select(&numbers)));
 
-        table.add_chain("forward", pipeline::ROUTE_FORWARD.with(self.forward()));
+        pipeline::ROUTE_FORWARD.add_to(&mut table, self.forward());
         table.add_chain("inbound", Chain::regular(self.inbound()));
         table.add_chain("deliver", Chain::regular(self.deliver()));
 
-        table.add_chain(
-            "postrouting",
-            pipeline::ROUTE_SNAT.with(self.translations()),
-        );
+        pipeline::ROUTE_SNAT.add_to(&mut table, self.translations());
         table.add_chain("from-host", Chain::regular(self.host_translations()));
-        table.add_chain("unmark", pipeline::ROUTE_UNMARK.with(self.unmark()));
+        pipeline::ROUTE_UNMARK.add_to(&mut table, self.unmark());
         table.add_chain("unrouted", Chain::regular(self.unrouted()));
         table
     }
@@ -569,7 +549,7 @@ impl SubnetRules<'_> {
                     .ct_reply()
                     .oifgroup_not(GROUP)
                     .ct_label(BY_ANNOUNCER)
-                    .jump("unrouted"),
+                    .goto("unrouted"),
             );
         }
         rules

@@ -37,28 +37,17 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use weft_nftables::{
-    Element, Family, IpVersion, Rule, RuleBuilder, Set, Table, TableChange, TableId, octets, status,
-};
+use weft_nftables::{Element, IpVersion, Rule, RuleBuilder, Set, Table, octets, status};
 
 use super::ingress::name_for;
 use super::{DesiredVips, Egress, VipOwner, network_set, through_host};
-use crate::names::{BridgeName, GROUP, stable_hash, table_name};
+use crate::names::{BridgeName, GROUP, stable_hash};
 use crate::pipeline::{self, MarkExt as _, marks_of};
 
-const WHAT: &str = "VIP egress";
 const BRIDGES: &str = "bridges";
 /// The bits of a packet mark that identify the egress VIP. They exclude 0x4000 and 0x8000, which
 /// kube-proxy uses.
 const NUMBER: u32 = 0x3fff;
-
-pub(crate) fn table_id(bridge: &BridgeName) -> TableId {
-    TableId {
-        family: Family::Inet,
-        name: table_name("egress", bridge),
-        what: WHAT,
-    }
-}
 
 /// Assigns a mark to each egress VIP. The mark is a hash of the VIP, so it is stable when other
 /// VIPs change. A host that stands in for a VIP has the unspecified address.
@@ -79,18 +68,8 @@ pub(crate) fn marked<'a>(
     marked
 }
 
-/// Returns the changes that bring the egress table in the kernel (`found`) to the desired state.
-pub(crate) fn plan(
-    vips: &DesiredVips,
-    bridge: &BridgeName,
-    found: Option<&Table>,
-) -> Vec<TableChange> {
-    let wanted = (!vips.egress.is_empty()).then(|| table(vips, bridge));
-    let summary = format!("{} addresses", vips.egress.len());
-    Table::plan_parts(wanted.as_ref(), found, WHAT, &summary)
-}
-
-fn table(vips: &DesiredVips, bridge: &BridgeName) -> Table {
+/// Builds the part for these VIPs.
+pub(crate) fn table(vips: &DesiredVips, bridge: &BridgeName) -> Table {
     let mut table = Table::default();
     let mut replies = Vec::new();
     let mut outward = Vec::new();
@@ -130,13 +109,10 @@ fn table(vips: &DesiredVips, bridge: &BridgeName) -> Table {
             .build(),
     );
 
-    table.add_chain("prerouting", pipeline::EGRESS_MARK.with(prerouting));
-    table.add_chain(
-        "output",
-        pipeline::EGRESS_REDIRECTS.with(suppress_redirects()),
-    );
-    table.add_chain("postrouting", pipeline::EGRESS_SNAT.with(postrouting));
-    table.add_chain("unmark", pipeline::EGRESS_UNMARK.with(unmark));
+    pipeline::EGRESS_MARK.add_to(&mut table, prerouting);
+    pipeline::EGRESS_REDIRECTS.add_to(&mut table, suppress_redirects());
+    pipeline::EGRESS_SNAT.add_to(&mut table, postrouting);
+    pipeline::EGRESS_UNMARK.add_to(&mut table, unmark);
     table.add_set(BRIDGES, Set::interfaces(&vips.other_bridges));
     table
 }

@@ -47,68 +47,27 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use weft_nftables::field::ETHER_SADDR;
 use weft_nftables::protocol::{ICMP, ICMPV6};
-use weft_nftables::{
-    Chain, Family, IpVersion, NatMap, Rule, RuleBuilder, Set, Table, TableChange, TableId,
-    Translation,
-};
+use weft_nftables::{Chain, IpVersion, NatMap, Rule, RuleBuilder, Set, Table, Translation};
 use weft_policy::DNS_ADDRESS;
 use weft_problem::DropReason;
 
 use super::{Backend, DesiredVips, Frontend, dispatch, network_set};
 use crate::MacAddr;
-use crate::names::{BridgeName, GROUP, table_name};
+use crate::names::{BridgeName, GROUP};
 use crate::nat::{LOOPBACK, Protocol};
-use crate::pipeline::{self, BaseChain, FORWARDED, HAIRPIN};
+use crate::pipeline::{self, FORWARDED, HAIRPIN, Stage};
 
-const WHAT: &str = "VIP ingress";
-
-/// One of the two ingress tables.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum IngressTable {
-    /// The table that stays when the router exits.
-    Persistent,
-    /// The table that also has the backends reached over sleeve. The kernel deletes it when the
-    /// router exits.
-    WithRouter,
+/// Builds the table that also has the backends reached over sleeve, if there are any. The kernel
+/// deletes it when the router exits.
+pub(crate) fn with_router(vips: &DesiredVips) -> Option<Table> {
+    let mut backends = vips.ingress.values().flatten();
+    let needs_router = backends.any(|backend| backend.needs_router);
+    let stages = [pipeline::SLEEVE_VIPS_IN, pipeline::SLEEVE_VIPS_OUT];
+    needs_router.then(|| translations(vips, stages, |_| true))
 }
 
-impl IngressTable {
-    pub(crate) fn table_id(self, bridge: &BridgeName) -> TableId {
-        let purpose = if self == Self::Persistent {
-            "published"
-        } else {
-            "viasleeve"
-        };
-        TableId {
-            family: Family::Inet,
-            name: table_name(purpose, bridge),
-            what: WHAT,
-        }
-    }
-
-    /// Returns the changes that bring this ingress table in the kernel (`found`) to the desired
-    /// state.
-    pub(crate) fn plan(
-        self,
-        vips: &DesiredVips,
-        bridge: &BridgeName,
-        found: Option<&Table>,
-    ) -> Vec<TableChange> {
-        let wanted = match self {
-            Self::Persistent => (!vips.translated().is_empty()).then(|| persistent(vips, bridge)),
-            Self::WithRouter => {
-                let mut backends = vips.ingress.values().flatten();
-                let needs_router = backends.any(|backend| backend.needs_router);
-                let hooks = [pipeline::SLEEVE_VIPS_IN, pipeline::SLEEVE_VIPS_OUT];
-                needs_router.then(|| translations(vips, hooks, |_| true))
-            }
-        };
-        let summary = format!("{} ports", vips.ingress.len());
-        Table::plan_parts(wanted.as_ref(), found, WHAT, &summary)
-    }
-}
-
-fn persistent(vips: &DesiredVips, bridge: &BridgeName) -> Table {
+/// Builds the part that stays when the router exits.
+pub(crate) fn persistent(vips: &DesiredVips, bridge: &BridgeName) -> Table {
     let hooks = [pipeline::VIPS_IN, pipeline::VIPS_OUT];
     let mut table = translations(vips, hooks, |backend| !backend.needs_router);
     // Another cluster on this host has the same labels and the same link group.
@@ -122,7 +81,7 @@ fn persistent(vips: &DesiredVips, bridge: &BridgeName) -> Table {
     let hairpin = to_bridge("masquerade so that replies return here").ct_label(HAIRPIN);
     let mut postrouting = keep_sources(&mut table, vips, bridge);
     postrouting.extend(snat.chain([hairpin.masquerade()]));
-    table.add_chain("postrouting", pipeline::VIP_SNAT.with(postrouting));
+    pipeline::VIP_SNAT.add_to(&mut table, postrouting);
 
     let mut to_closed = Vec::new();
     for (ip, set, icmp) in [
@@ -143,7 +102,7 @@ fn persistent(vips: &DesiredVips, bridge: &BridgeName) -> Table {
         let chain = table.chains.entry(name.to_owned()).or_default();
         chain.rules.extend_from_slice(&to_closed);
     }
-    table.add_chain("input", pipeline::CLOSED_VIPS.with(to_closed));
+    pipeline::CLOSED_VIPS.add_to(&mut table, to_closed);
 
     // Accept replies: when this host connects to a VIP that it owns, the replies are addressed to
     // the VIP as well.
@@ -188,7 +147,7 @@ fn keep_sources(table: &mut Table, vips: &DesiredVips, bridge: &BridgeName) -> V
 /// Builds the chains that DNAT connections to the backends selected by `chosen`.
 fn translations(
     vips: &DesiredVips,
-    [inward, outward]: [BaseChain; 2],
+    [inward, outward]: [Stage; 2],
     chosen: fn(&Backend) -> bool,
 ) -> Table {
     let mut table = Table::default();
@@ -214,8 +173,8 @@ fn translations(
         let backends = Vec::from_iter(backends.iter().copied().filter(chosen));
         add_frontend(&mut table, *frontend, &backends);
     }
-    table.add_chain("prerouting", inward.with(entry.clone()));
-    table.add_chain("output", outward.with(entry));
+    inward.add_to(&mut table, entry.clone());
+    outward.add_to(&mut table, entry);
     table
 }
 
@@ -242,7 +201,7 @@ fn add_frontend(table: &mut Table, frontend: Frontend, backends: &[Backend]) {
     let mut rules = vec![
         from_another_host("to the owner")
             .fib_daddr_not_local()
-            .accept(),
+            .return_(),
         Rule::new("from a container")
             .iifgroup(GROUP)
             .ct_label_set(HAIRPIN)

@@ -301,7 +301,7 @@ fn legitimate_frames_pass_and_each_attack_is_dropped_and_counted() {
     }
     assert_eq!(
         converge(&world.host, &policy()),
-        ["create the port rules: 2 ports with a spoof check"]
+        ["create the rules for frames: the table is missing"]
     );
     for (what, frame) in honest() {
         assert!(world.passes(&frame, SOON), "{what}");
@@ -413,9 +413,12 @@ fn another_port_adds_only_elements_and_unchecked_ports_are_free() {
     let forged = udp4(OWN, YOU, ME, (5000, 5000), 0);
     assert!(world.passes(&forged, SOON), "its port has no spoof check");
     let rules = || {
-        world
-            .host
-            .run(|| run("nft", "-a -s list chain bridge weft-weft verify_ip"))
+        world.host.run(|| {
+            run(
+                "nft",
+                "-a -s list chain bridge weft_latch-weft ports/verify_ip",
+            )
+        })
     };
     let before = rules();
     let changes = converge(&world.host, &policy());
@@ -472,29 +475,31 @@ fn the_shortcut_lets_nothing_through_that_the_other_rules_drop() {
 fn nft_can_list_the_anti_spoofing_rules_and_teardown_removes_them() {
     let world = World::new();
     converge(&world.host, &policy());
-    let shown = world.host.run(|| run("nft", "list table bridge weft-weft"));
+    let shown = world
+        .host
+        .run(|| run("nft", "list table bridge weft_latch-weft"));
     for line in [
-        "iifname . ether saddr != @macs counter packets",
+        "iifname . ether saddr != @ports/macs counter packets",
         "type ifname . ether_addr . ipv4_addr",
-        "iifname . ether saddr . ip saddr @addresses4 goto verify_ip comment \"own address\"",
-        "iifname @ports goto verify comment \"port with a spoof check\"",
+        "iifname . ether saddr . ip saddr @ports/addresses4 goto ports/verify_ip",
+        "iifname @ports/ports goto ports/verify comment \"port with a spoof check\"",
         "th sport 67 meta l4proto udp counter packets",
     ] {
         assert!(shown.contains(line), "{line} is not in {shown}");
     }
     world
         .host
-        .run(|| run("nft", "flush chain bridge weft-weft verify_arp"));
+        .run(|| run("nft", "flush chain bridge weft_latch-weft ports/verify_arp"));
     assert_eq!(
         converge(&world.host, &policy()),
-        ["replace the port rules: chain verify_arp differs"]
+        ["rules for frames: rewrite ports/verify_arp"]
     );
     let done = world
         .host
         .block_on(|| async { fastpath().teardown().await });
     assert!(
         done.removed
-            .contains(&"nftables table bridge weft-weft".to_owned()),
+            .contains(&"nftables table bridge weft_latch-weft".to_owned()),
         "{done:?}"
     );
     assert_eq!(world.host.run(|| run("nft", "list ruleset")), "");

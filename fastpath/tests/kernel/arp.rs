@@ -68,7 +68,7 @@ fn a_request_for_a_container_of_this_host_stays_and_all_others_travel() {
     let policy = local(&[HERE, NEIGHBOUR]);
     assert_eq!(
         converge(host, &policy),
-        ["create the port rules: 0 ports with a spoof check"]
+        ["create the rules for frames: the table is missing"]
     );
     assert_eq!(
         converge(host, &policy),
@@ -112,7 +112,7 @@ fn a_request_for_a_container_of_this_host_stays_and_all_others_travel() {
     // Removing the neighbour removes one set element.
     assert_eq!(
         converge(host, &local(&[HERE])),
-        ["port rules: remove from local: 10.32.0.9"]
+        ["rules for frames: remove from ports/local: 10.32.0.9"]
     );
     assert_eq!(arrives(container, &request(HERE, NEIGHBOUR)), everywhere);
 }

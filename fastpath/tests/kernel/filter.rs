@@ -6,9 +6,9 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use tokio::time::timeout;
-use weft_fastpath::firewall::boundary::plan_table;
+use weft_fastpath::pipeline::PACKETS;
 use weft_fastpath::{BridgeName, Fastpath, Filter, Monitor};
-use weft_nftables::{Connection, Family, TableChange, TableId};
+use weft_nftables::{Connection, Family, Table, TableChange, TableId};
 
 use crate::firewall::{FilterState, plan_removal, read_filter, write_filter};
 use crate::world::{Namespace, assert_in_time, fastpath};
@@ -57,127 +57,6 @@ fn alone(work: impl FnOnce() + Send) {
     Namespace::new().block_on(|| async { work() });
 }
 
-const TABLE: &str = r#"table inet weft-weft {
-	comment "the source filter of weft"
-	set dropped-4 {
-		type ipv4_addr . mark
-		size 1024
-		flags dynamic,timeout
-		timeout 30s
-	}
-
-	set dropped-6 {
-		type ipv6_addr . mark
-		size 1024
-		flags dynamic,timeout
-		timeout 30s
-	}
-
-	set mesh_tcp {
-		type inet_service
-		elements = { 6783 }
-	}
-
-	set mesh_udp {
-		type inet_service
-		elements = { 6783, 6784 }
-	}
-
-	set sources4 {
-		type ipv4_addr
-		elements = { 192.0.2.2 }
-	}
-
-	set sources6 {
-		type ipv6_addr
-		elements = { 2001:db8::2 }
-	}
-
-	chain container {
-		tcp dport @mesh_tcp counter packets 0 bytes 0 meta mark set 0x7a378afc goto drop-by-saddr comment "mesh-port"
-		udp dport @mesh_udp counter packets 0 bytes 0 meta mark set 0x7a378afc goto drop-by-saddr comment "mesh-port"
-	}
-
-	chain disguised {
-		iifgroup != 2003134068 ip saddr @sources4 accept comment "from a peer"
-		ip ttl & 224 != 0 ip ttl set 31 comment "not VXLAN of this host"
-		iifgroup != 2003134068 ip6 saddr @sources6 accept comment "from a peer"
-		ip6 hoplimit & 224 != 0 ip6 hoplimit set 31 comment "not VXLAN of this host"
-	}
-
-	chain drop-by-daddr {
-		update @dropped-4 { ip daddr . meta mark counter } comment "count by container"
-		update @dropped-6 { ip6 daddr . meta mark counter } comment "count by container"
-		counter packets 0 bytes 0 drop comment "total"
-	}
-
-	chain drop-by-saddr {
-		update @dropped-4 { ip saddr . meta mark counter } comment "count by container"
-		update @dropped-6 { ip6 saddr . meta mark counter } comment "count by container"
-		counter packets 0 bytes 0 drop comment "total"
-	}
-
-	chain exit {
-		iifname != "weft" return comment "of another cluster"
-		counter packets 0 bytes 0 drop comment "not-an-exit"
-	}
-
-	chain inbound {
-		counter packets 0 bytes 0 meta mark set 0x8bcd3d72 goto drop-by-daddr comment "inbound-not-routed"
-	}
-
-	chain forward {
-		type filter hook forward priority raw; policy accept;
-		oifgroup 2003134068 iifname "weft" accept comment "between containers"
-		oifname "weft" goto inbound comment "into the bridge"
-		oifgroup 2003134068 accept comment "to another Weft bridge"
-		iifgroup 2003134068 tcp flags & syn == syn tcp option maxseg size set rt mtu comment "clamp the MSS"
-		udp dport 6784 udp sport & 65024 == 512 ip saddr != @sources4 counter packets 0 bytes 0 drop comment "forwarded-vxlan"
-		udp dport 6784 udp sport & 65024 == 512 ip6 saddr != @sources6 counter packets 0 bytes 0 drop comment "forwarded-vxlan"
-		iifgroup 2003134068 tcp dport @mesh_tcp counter packets 0 bytes 0 meta mark set 0xe56586a5 goto drop-by-saddr comment "remote-mesh-port"
-		iifgroup 2003134068 udp dport @mesh_udp counter packets 0 bytes 0 meta mark set 0xe56586a5 goto drop-by-saddr comment "remote-mesh-port"
-		meta mark 0x73000000 jump exit comment "from another host"
-		@th,64,32 0x8000000 goto disguised comment "like VXLAN"
-		ip6 nexthdr ip goto disguised comment "extension header"
-		ip6 nexthdr ipv6-route goto disguised comment "extension header"
-		ip6 nexthdr ipv6-opts goto disguised comment "extension header"
-	}
-
-	chain input {
-		type filter hook input priority raw; policy accept;
-		th sport & 65024 == 512 iifgroup != 2003134068 ip daddr 192.0.2.1 ip ttl & 224 != 0 ip saddr @sources4 accept comment "from a peer"
-		iifgroup 2003134068 goto container comment "from a container"
-		th dport 6784 meta l4proto udp counter packets 0 bytes 0 drop comment "not-from-peer"
-	}
-
-	chain prerouting {
-		type filter hook prerouting priority raw; policy accept;
-		@nh,128,8 0x7f ip daddr 127.0.0.0/8 iifgroup 2003134068 counter packets 0 bytes 0 meta mark set 0x22f1e969 goto drop-by-saddr comment "loopback-address"
-		@nh,96,8 0x7f ip saddr 127.0.0.0/8 iifgroup 2003134068 counter packets 0 bytes 0 meta mark set 0x22f1e969 goto drop-by-saddr comment "loopback-address"
-	}
-}
-"#;
-
-#[test]
-fn nft_lists_the_table_as_documented() {
-    alone(|| {
-        let mut filter = filter();
-        filter.destination = Some(ip("192.0.2.1"));
-        converge(Some(&filter));
-        // The kernel lists set elements in no particular order.
-        let sorted = |text: &str| {
-            let mut words: Vec<String> = text
-                .split_whitespace()
-                .map(|word| word.trim_matches(',').to_owned())
-                .collect();
-            words.sort();
-            words
-        };
-        let shown = nft("list table inet weft-weft");
-        assert_eq!(sorted(&shown), sorted(TABLE), "{shown}");
-    });
-}
-
 #[test]
 fn what_was_written_is_found_as_it_was_wanted_and_a_restart_changes_nothing() {
     for destination in [None, Some(ip("192.0.2.1")), Some(ip("2001:db8::1"))] {
@@ -188,10 +67,12 @@ fn what_was_written_is_found_as_it_was_wanted_and_a_restart_changes_nothing() {
             };
             let mut fastpath = fastpath();
             assert_eq!(read_filter(&fastpath), FilterState::default());
-            let create = plan_table(Some(&filter), None);
-            assert_eq!(write_filter(&mut fastpath, Some(&filter)), create);
+            let changes = write_filter(&mut fastpath, Some(&filter));
+            let [TableChange::Create { table, .. }] = &changes[..] else {
+                panic!("{changes:?}");
+            };
             assert_eq!(write_filter(&mut fastpath, Some(&filter)), []);
-            assert_eq!(read_filter(&fastpath).table, Some(filter.table()));
+            assert_eq!(read_filter(&fastpath).table.as_ref(), Some(table));
 
             let before = nft("-a list ruleset");
             assert_eq!(
@@ -214,7 +95,7 @@ fn what_was_written_is_found_as_it_was_wanted_and_a_restart_changes_nothing() {
 #[test]
 fn elements_come_and_go_and_the_rules_stay() {
     alone(|| {
-        let rules = || nft("-a -s list chain inet weft-weft input");
+        let rules = || nft("-a -s list chain inet weft_latch-weft boundary/input");
         let mut fastpath = fastpath();
         let mut filter = filter();
         write_filter(&mut fastpath, Some(&filter));
@@ -224,16 +105,12 @@ fn elements_come_and_go_and_the_rules_stay() {
         let changes = write_filter(&mut fastpath, Some(&filter));
         assert_eq!(changes.len(), 5, "{changes:?}");
         assert_eq!(rules(), before);
-        assert_eq!(
-            read_filter(&fastpath).table,
-            Some(filter.table()),
-            "as it was foreseen"
-        );
+        assert_eq!(converge(Some(&filter)), [], "as it was foreseen");
 
         filter.vxlan_port = Some(4789);
         let changes = write_filter(&mut fastpath, Some(&filter));
         assert!(
-            matches!(changes[..], [TableChange::Replace { .. }]),
+            matches!(changes.last(), Some(TableChange::Rewrite { .. })),
             "{changes:?}"
         );
         assert_eq!(converge(Some(&filter)), []);
@@ -245,8 +122,9 @@ fn external_changes_are_reverted_and_foreign_tables_are_left_alone() {
     alone(|| {
         let mut fastpath = fastpath();
         write_filter(&mut fastpath, Some(&filter()));
+        let written = read_filter(&fastpath).table;
         let handle = |rule: &str| {
-            let shown = nft("-a list table inet weft-weft");
+            let shown = nft("-a list table inet weft_latch-weft");
             let line = shown
                 .lines()
                 .find(|line| line.contains(rule))
@@ -256,47 +134,47 @@ fn external_changes_are_reverted_and_foreign_tables_are_left_alone() {
         for (command, expected) in [
             (
                 "flush ruleset",
-                "create the source filter: VXLAN on port 6784 from 2 peers",
+                "create the rules for packets: the table is missing",
             ),
             (
-                "delete table inet weft-weft",
-                "create the source filter: VXLAN on port 6784 from 2 peers",
+                "delete table inet weft_latch-weft",
+                "create the rules for packets: the table is missing",
             ),
             (
-                "flush table inet weft-weft",
-                "replace the source filter: chain container differs",
+                "flush table inet weft_latch-weft",
+                "rules for packets: rewrite boundary/container, boundary/disguised, ",
             ),
             (
-                "add element inet weft-weft sources4 { 198.51.100.9 }",
-                "source filter: remove from sources4: 198.51.100.9",
+                "add element inet weft_latch-weft boundary/sources4 { 198.51.100.9 }",
+                "rules for packets: remove from boundary/sources4: 198.51.100.9",
             ),
             (
-                "delete element inet weft-weft sources6 { 2001:db8::2 }",
-                "source filter: add to sources6: 2001:db8::2",
+                "delete element inet weft_latch-weft boundary/sources6 { 2001:db8::2 }",
+                "rules for packets: add to boundary/sources6: 2001:db8::2",
             ),
             (
-                "flush set inet weft-weft mesh_tcp",
-                "source filter: add to mesh_tcp: 6783",
+                "flush set inet weft_latch-weft boundary/mesh_tcp",
+                "rules for packets: add to boundary/mesh_tcp: 6783",
             ),
             (
-                "insert rule inet weft-weft input accept",
-                "replace the source filter: chain input differs",
+                "insert rule inet weft_latch-weft boundary/input accept",
+                "rules for packets: rewrite boundary/input",
             ),
             (
-                "add chain inet weft-weft input { policy drop ; }",
-                "replace the source filter: chain input differs",
+                "add chain inet weft_latch-weft filter-input { policy drop ; }",
+                "replace the rules for packets: chain filter-input differs",
             ),
             (
-                "add chain inet weft-weft mine",
-                "replace the source filter: chain mine is unexpected",
+                "add chain inet weft_latch-weft mine",
+                "rules for packets: remove 1 chains and 0 sets",
             ),
             (
-                "add set inet weft-weft mine { type mark ; }",
-                "replace the source filter: set mine is unexpected",
+                "add set inet weft_latch-weft mine { type mark ; }",
+                "rules for packets: remove 0 chains and 1 sets",
             ),
             (
-                "add table inet weft-weft { flags dormant ; }",
-                "replace the source filter: it is dormant",
+                "add table inet weft_latch-weft { flags dormant ; }",
+                "replace the rules for packets: it is dormant",
             ),
         ] {
             nft("add table inet theirs");
@@ -309,16 +187,15 @@ fn external_changes_are_reverted_and_foreign_tables_are_left_alone() {
                 .iter()
                 .map(ToString::to_string)
                 .collect();
-            assert_eq!(lines, [expected], "{command}");
-            assert_eq!(
-                read_filter(&fastpath).table,
-                Some(filter().table()),
-                "{command}"
+            assert!(
+                matches!(&lines[..], [line] if line.starts_with(expected)),
+                "{command}: {lines:?}"
             );
+            assert_eq!(read_filter(&fastpath).table, written, "{command}");
             assert_eq!(nft("list tables").contains("theirs"), theirs, "{command}");
         }
         nft(&format!(
-            "delete rule inet weft-weft input handle {}",
+            "delete rule inet weft_latch-weft boundary/input handle {}",
             handle("not-from-peer")
         ));
         assert_eq!(write_filter(&mut fastpath, Some(&filter())).len(), 1);
@@ -335,7 +212,7 @@ fn two_bridges_of_one_host_have_two_filters() {
         write_filter(&mut second, Some(&Filter::new(6794)));
         assert_eq!(converge(Some(&filter())), []);
         assert_eq!(write_filter(&mut second, None).len(), 1);
-        assert_eq!(nft("list tables").trim(), "table inet weft-weft");
+        assert_eq!(nft("list tables").trim(), "table inet weft_latch-weft");
     });
 }
 
@@ -349,19 +226,17 @@ fn a_failed_transaction_changes_nothing_and_names_the_failed_change() {
             set: set.to_owned(),
             elements: [weft_nftables::Element::Address(ip("192.0.2.9"))].into(),
         };
-        let mut table = Connection::open(weft_fastpath::firewall::boundary::table_id(
-            &BridgeName::default(),
-        ));
+        let mut table = Connection::open(PACKETS.id(&BridgeName::default()));
         let error = weft_fastpath::Error::from(
             table
-                .apply(&[element("sources4"), element("nothing")])
+                .apply(&[element("boundary/sources4"), element("nothing")])
                 .unwrap_err(),
         );
         assert_eq!(error.errno(), Some(libc::ENOENT));
         assert!(
             error
                 .to_string()
-                .contains("source filter weft-weft (elements of set nothing)"),
+                .contains("rules for packets weft_latch-weft (elements of set nothing)"),
             "{error}"
         );
         assert_eq!(nft("-a list ruleset"), before);
@@ -440,7 +315,7 @@ fn the_monitor_reports_external_changes_and_nothing_else() {
             timeout(QUIET, monitor.changed()).await.is_err(),
             "nothing happens"
         );
-        nft("delete element inet weft-weft sources4 { 192.0.2.2 }");
+        nft("delete element inet weft_latch-weft boundary/sources4 { 192.0.2.2 }");
         timeout(SOON, monitor.changed())
             .await
             .expect("a notification")
@@ -479,7 +354,7 @@ fn a_table_is_read_again_only_if_another_process_may_have_changed_it() {
             what: "filter",
         });
         let mut is_unchanged_after = |commands: &[&str]| {
-            ours.converge(|found| plan_table(Some(&filter()), found))
+            ours.converge(|found| Table::plan(Some(&filter().table()), found, "filter", ""))
                 .unwrap();
             for command in commands {
                 nft(command);
@@ -538,12 +413,12 @@ fn tearing_down_removes_the_filter_last_and_says_so() {
             .await
             .unwrap();
         converge(Some(&filter()));
-        assert_eq!(plan_removal(&fastpath()), ["delete the source filter"]);
+        assert_eq!(plan_removal(&fastpath()), ["delete the rules for packets"]);
         let done = fastpath().teardown().await;
         assert_eq!(done.errors, []);
         assert_eq!(
             done.removed.last().map(String::as_str),
-            Some("nftables table inet weft-weft")
+            Some("nftables table inet weft_latch-weft")
         );
         assert!(plan_removal(&fastpath()).is_empty());
         assert_eq!(

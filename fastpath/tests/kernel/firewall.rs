@@ -1,9 +1,9 @@
-//! Writes and reads individual firewall tables, so that a test uses only those that it needs.
+//! Writes and reads individual parts of the ruleset, so that a test uses only those that it needs.
 
 use std::collections::BTreeMap;
 
-use weft_fastpath::firewall::boundary;
-use weft_fastpath::{Component, Enforcement, Fastpath, Filter, HostRules, tables};
+use weft_fastpath::pipeline::PACKETS;
+use weft_fastpath::{Component, Enforcement, Fastpath, Filter, Grant, HostRules, Ruleset};
 use weft_nftables::{Count, Table, TableChange, TableState};
 
 use crate::world::{Namespace, fastpath};
@@ -48,17 +48,14 @@ impl From<TableState> for FilterState {
 /// Writes or removes the source filter; returns what was changed.
 pub(crate) fn write_filter(fastpath: &mut Fastpath, filter: Option<&Filter>) -> Vec<TableChange> {
     write(fastpath, filter, &HostRules::default(), |component| {
-        component == Component::SourceFilter
+        // The policies own what another program has added to the table.
+        [Component::SourceFilter, Component::Policies].contains(&component)
     })
 }
 
 /// Reads the source filter.
 pub(crate) fn read_filter(fastpath: &Fastpath) -> FilterState {
-    fastpath
-        .firewall
-        .observe(&boundary::table_id(fastpath.bridge()))
-        .unwrap()
-        .into()
+    fastpath.firewall.observe(PACKETS).unwrap().into()
 }
 
 /// Writes everything except the source filter, and returns the changes as text.
@@ -81,32 +78,29 @@ fn write(
     policy: &HostRules,
     chosen: fn(Component) -> bool,
 ) -> Vec<TableChange> {
-    tables(
-        &fastpath.bridge().clone(),
+    let ruleset = Ruleset {
+        bridge: &fastpath.bridge().clone(),
         filter,
-        policy,
-        &Enforcement::default(),
-        None,
-    )
-    .iter()
-    .filter(|table| chosen(table.component))
-    .flat_map(|table| fastpath.firewall.converge(table).unwrap())
-    .collect()
+        rules: policy,
+        enforcement: &Enforcement::default(),
+        latch: None,
+    };
+    let mut parts = ruleset.parts(Grant::All);
+    parts.retain(|part| chosen(part.component));
+    fastpath.firewall.converge(&parts).unwrap()
 }
 
 /// Plans the removal of all tables.
 pub(crate) fn plan_removal(fastpath: &Fastpath) -> Vec<String> {
-    tables(
-        fastpath.bridge(),
-        None,
-        &HostRules::default(),
-        &Enforcement::default(),
-        None,
-    )
-    .iter()
-    .flat_map(|table| fastpath.firewall.plan(table).unwrap())
-    .map(|change| change.to_string())
-    .collect()
+    let ruleset = Ruleset {
+        bridge: fastpath.bridge(),
+        filter: None,
+        rules: &HostRules::default(),
+        enforcement: &Enforcement::default(),
+        latch: None,
+    };
+    let changes = fastpath.firewall.plan(&ruleset.parts(Grant::All)).unwrap();
+    changes.iter().map(ToString::to_string).collect()
 }
 
 /// Returns how many frames our rules have dropped, by reason.

@@ -206,10 +206,7 @@ fn a_chain_that_drops_nothing_is_left_alone_and_none_is_made() {
         Vec::<String>::new()
     );
     let tables = world.host.run(|| run("nft", "list tables"));
-    assert_eq!(
-        tables.trim(),
-        "table ip weft-weft\ntable inet weftinvalid-weft"
-    );
+    assert_eq!(tables.trim(), "table inet weft_latch-weft");
     let in_use = || std::fs::read_to_string("/proc/thread-self/net/ip_tables_names").unwrap();
     assert_eq!(
         world.host.run(in_use),

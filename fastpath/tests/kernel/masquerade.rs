@@ -104,11 +104,8 @@ pub(crate) fn asks(
     Some((asker, answered))
 }
 
-const CREATED: [&str; 2] = [
-    "create the masquerade: traffic leaving 10.32.0.0/12",
-    "create the invalid packet filter: for translated connections",
-];
-const DELETED: [&str; 2] = ["delete the masquerade", "delete the invalid packet filter"];
+const CREATED: [&str; 1] = ["create the rules for packets: the table is missing"];
+const DELETED: [&str; 1] = ["delete the rules for packets"];
 
 #[test]
 fn external_traffic_is_masqueraded_and_replies_return() {
@@ -212,7 +209,7 @@ fn within_the_range_and_to_other_networks_on_the_bridge_addresses_are_kept() {
 fn nft_lists_the_masquerade_and_external_changes_are_reverted() {
     let host = host(&desired_with(&[]));
     converge(&host, &policy());
-    let shown = host.run(|| run("nft", "list table ip weft-weft"));
+    let shown = host.run(|| run("nft", "list table inet weft_latch-weft"));
     for line in [
         "type nat hook postrouting priority srcnat; policy accept;",
         "ip saddr 10.32.0.0/12 ip daddr != 10.32.0.0/12 ip daddr != 224.0.0.0/4 oifname != \
@@ -226,12 +223,12 @@ fn nft_lists_the_masquerade_and_external_changes_are_reverted() {
     for (command, expected) in [
         ("flush ruleset", &CREATED[..]),
         (
-            "flush table ip weft-weft",
-            &["replace the masquerade: chain postrouting differs"],
+            "flush chain inet weft_latch-weft masquerade/postrouting",
+            &["rules for packets: rewrite masquerade/postrouting"],
         ),
         (
-            "insert rule ip weft-weft postrouting masquerade",
-            &["replace the masquerade: chain postrouting differs"],
+            "insert rule inet weft_latch-weft masquerade/postrouting masquerade",
+            &["rules for packets: rewrite masquerade/postrouting"],
         ),
     ] {
         host.run(|| run("nft", command));
@@ -243,7 +240,7 @@ fn nft_lists_the_masquerade_and_external_changes_are_reverted() {
         let done = fastpath.teardown().await;
         assert!(
             done.removed
-                .contains(&"nftables table ip weft-weft".to_owned()),
+                .contains(&"nftables table inet weft_latch-weft".to_owned()),
             "{done:?}"
         );
         assert!(

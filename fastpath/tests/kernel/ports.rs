@@ -39,7 +39,7 @@ fn limited(arp: u32, macs: u32) -> (Mesh, Vec<Namespace>) {
     };
     assert_eq!(
         converge(&mesh.hosts[0], &policy),
-        ["create the port rules: 0 ports with a spoof check"]
+        ["create the rules for frames: the table is missing"]
     );
     assert_eq!(converge(&mesh.hosts[0], &policy), Vec::<String>::new());
     (mesh, containers)

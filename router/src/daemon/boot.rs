@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 
 use ipnet::IpNet;
-use weft_fastpath::{Fastpath, LeakFilter, leak_table};
+use weft_fastpath::{Fastpath, LeakFilter, leak_part};
 
 use crate::config::Config;
 use crate::store::State;
@@ -37,8 +37,7 @@ pub fn guard(config: &Config) -> anyhow::Result<()> {
         let mut fastpath = Fastpath::new(config.bridge.as_str().parse()?)?;
         fastpath.prerequisites.guard_until_launch(&prefixes).await?;
         if !leaks.used.is_empty() {
-            let table = leak_table(fastpath.bridge(), &leaks);
-            fastpath.firewall.converge(&table)?;
+            fastpath.firewall.converge(&[leak_part(&leaks)])?;
             fastpath.prerequisites.guard_leaks(&leaks).await?;
         }
         Ok(())

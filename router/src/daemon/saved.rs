@@ -47,6 +47,7 @@ pub(super) async fn restore(
     }
 
     let mut node_config = node_config(config, identity.clone(), &state, kernel);
+    resources.fastpath.firewall.read();
     let found = kernel_findings(&resources.fastpath, &state).await?;
     // After a loss of identity, the bridge's MAC address is the trace of the old peer name. It must
     // be on disk before the reconciler replaces it.

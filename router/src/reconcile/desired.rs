@@ -5,7 +5,7 @@
 //! these:
 //!
 //! - `tables`, for the rules or policies of containers, and for a peer's address or permission to
-//!   use fastpath: [`DesiredKernel::tables`], including [`DesiredKernel::filter`].
+//!   use fastpath: [`DesiredKernel::ruleset`], including [`DesiredKernel::filter`].
 //! - `address_sets`, for a remote container that a policy names: its elements in the policy table.
 //! - `backends`, for a remote backend or egress client of a VIP: the same, and the VIP tables.
 //! - `peers`, for anything about a peer: the FDB entries of this peer.
@@ -21,9 +21,9 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use weft_api::{Code, Host, Installation, Problem};
 use weft_fastpath::{
-    ChangedRemotes, ConntrackLimits, ContainerPort, Desired, Enforcement, Entry, EntryChanges, Fdb,
-    Filter, Hidden, HostRules, Inbound, KernelNotification, MacAddr, NativeRouting, Needs,
-    OwnTable, PortId, Remote, RemoteId, Vxlan, tables,
+    ChangedRemotes, ContainerPort, Desired, Enforcement, Entry, EntryChanges, Fdb, Filter, Hidden,
+    HostRules, Inbound, KernelNotification, Latch, MacAddr, NativeRouting, Needs, PortId, Remote,
+    RemoteId, Ruleset, Vxlan,
 };
 use weft_gossip::PeerName;
 
@@ -533,20 +533,16 @@ impl DesiredKernel {
         Some([old, new])
     }
 
-    /// Returns our nftables tables, given the source [`Self::filter`].
+    /// Returns our nftables rules, given the source [`Self::filter`] and the latch.
     #[must_use]
-    pub fn tables<'a>(
-        &'a self,
-        filter: &'a Filter,
-        limits: Option<ConntrackLimits>,
-    ) -> Vec<OwnTable<'a>> {
-        tables(
-            &self.local.links.bridge,
-            Some(filter),
-            &self.local.rules,
-            &self.local.enforcement,
-            limits,
-        )
+    pub fn ruleset<'a>(&'a self, filter: &'a Filter, latch: &'a Latch) -> Ruleset<'a> {
+        Ruleset {
+            bridge: &self.local.links.bridge,
+            filter: Some(filter),
+            rules: &self.local.rules,
+            enforcement: &self.local.enforcement,
+            latch: Some(latch),
+        }
     }
 
     /// Returns the source filter, which accepts VXLAN only from peers that may send unencrypted

@@ -187,7 +187,7 @@ fn a_port_is_open_to_all_clients_when_add_returns_even_behind_a_chain_that_drops
         );
         let plan = node.host.expect(&["doctor", "--plan"])?;
         ensure!(
-            !plan.contains("host ports"),
+            !plan.contains("rules for packets"),
             "the table is not read as it was written: {plan}"
         );
         kernel::check_saved_ruleset(host)
@@ -294,19 +294,22 @@ fn ports_that_are_taken_or_too_many_are_refused() -> Result<()> {
 fn a_client_that_keeps_sending_gets_through_after_reloads_and_restarts() -> Result<()> {
     scenario(|fabric| {
         let mut node = Node::new(fabric)?;
+        node.host.kill()?;
+        kernel::pretend_old_kernel(&mut node.host)?;
+        launch(&mut node.host)?;
         let web = node.pod("web", &[port("udp", 5353)])?;
         let (to, client) = (node.at(5353), udp(node.outside.netns(), "0.0.0.0:0")?);
         for reload in [
             "nft flush ruleset",
-            "nft flush map inet weftports-weft all-addresses4",
-            "nft flush table inet weftports-weft",
+            "nft flush map inet weft_latch-weft hostports/all-addresses4",
+            "nft flush table inet weft_latch-weft",
         ] {
             shell(node.host.netns(), reload)?;
             let client = udp(node.outside.netns(), "0.0.0.0:0")?;
             until_true(reload, SOON, || arrives(&client, to, &web.udp))?;
         }
         node.host.kill()?;
-        shell(node.host.netns(), "nft delete table inet weftports-weft")?;
+        shell(node.host.netns(), "nft delete table inet weft_latch-weft")?;
         ensure!(!arrives(&client, to, &web.udp)?);
         launch(&mut node.host)?;
         until_true("the port is open again", SOON, || {
@@ -416,7 +419,7 @@ fn flows_to_a_pod_a_vip_and_a_service_outlive_new_ports_and_a_restart() -> Resul
         }
 
         node.host.kill()?;
-        shell(node.host.netns(), "nft delete table inet weftports-weft")?;
+        shell(node.host.netns(), "nft delete table inet weft_latch-weft")?;
         launch(&mut node.host)?;
         let _fourth = node.pod("fourth", &[port("udp", 517)])?;
         ensure!(is_tracked(node.host.netns(), &of_pod)?);

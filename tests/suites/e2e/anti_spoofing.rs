@@ -90,7 +90,7 @@ fn a_container_whose_spoof_check_fails_to_install_is_not_attached() -> Result<()
         nft.args(["-c", "exec nft -i <\"$0\""]).arg(&words);
         let owner = Process::start(host.netns(), nft, &log)?;
         let mut input = std::fs::OpenOptions::new().write(true).open(&words)?;
-        writeln!(input, "add table bridge weft-weft {{ flags owner; }}")?;
+        writeln!(input, "add table bridge weft_latch-weft {{ flags owner; }}")?;
         deadline::until_true("the table is there", 5 * SECOND, || {
             Ok(port_drops(host.netns()).is_ok())
         })?;

@@ -133,7 +133,7 @@ fn a_full_set_of_counters_lets_no_frame_through() -> Result<()> {
         kernel::nft(
             host.netns(),
             &format!(
-                "add element bridge weft-weft dropped-ports {{ {} }}\n",
+                "add element bridge weft_latch-weft ports/dropped-ports {{ {} }}\n",
                 elements.join(",")
             ),
         )?;

@@ -56,6 +56,8 @@ impl Site {
             hosts[0].netns(),
             &format!("{VPN}; ip route replace default via {}", outside.address()),
         )?;
+        // A newer kernel would lock the ruleset.
+        kernel::pretend_old_kernel(&mut hosts[0])?;
         mesh(&mut hosts, &["--ipv6-prefix", "fd00:32::/96"])?;
         let gateway = first_address(&hosts[0].expect(&["expose"])?)?;
         let (mut near, mut far) = (fabric.container("near")?, fabric.container("far")?);
@@ -191,8 +193,7 @@ fn interfaces_entries_and_rules_are_restored() -> Result<()> {
             "ip neighbour flush dev weft nud all",
             &format!("ip neighbour show {far} | grep PERMANENT"),
         )?;
-        // Where the kernel can, the filters and the masquerade are locked, but this table is not.
-        site.repairs("nft flush ruleset", "nft list tables | grep weftports")?;
+        site.repairs("nft flush ruleset", "nft list ruleset | grep hostports/")?;
         site.repairs(
             "ip link set weft mtu 1300",
             "ip link show weft | grep 'mtu 1450'",

@@ -40,7 +40,7 @@ fn nothing_left_of(gone: &Host, host: &Host) -> Result<()> {
             .any(|word| word == address)
     };
     let nothing = || {
-        let rules = kernel::nft(host.netns(), "list table inet weft-weft\n")?;
+        let rules = kernel::nft(host.netns(), "list table inet weft_latch-weft\n")?;
         Ok(!names(&rules)
             && !kernel::forwarding(host.netns())?
                 .iter()
@@ -55,7 +55,11 @@ fn nothing_left_of(gone: &Host, host: &Host) -> Result<()> {
 }
 
 fn rules_name_peers(host: &Host) -> Result<bool> {
-    Ok(kernel::nft(host.netns(), "list set inet weft-weft sources4\n")?.contains("10.99."))
+    Ok(kernel::nft(
+        host.netns(),
+        "list set inet weft_latch-weft boundary/sources4\n",
+    )?
+    .contains("10.99."))
 }
 
 #[test]

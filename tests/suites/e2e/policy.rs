@@ -160,7 +160,7 @@ fn real_connections_are_what_the_policies_say_in_every_situation() -> Result<()>
         cluster_of.enforce(&Objects::default())?;
         let left = cluster_of.hosts[0].netns().filters()?;
         ensure!(
-            !left.contains("weftpolicy"),
+            !left.contains("jump forward"),
             "without policies there must be no rules of them:\n{left}"
         );
         Ok(())

@@ -245,7 +245,7 @@ fn a_restarted_router_sends_nothing_by_a_policy_that_was_replaced_meanwhile() ->
     })
 }
 
-/// The state of a crash between the two transactions that create the policy tables.
+/// The state of a crash between the two transactions that add the policies.
 #[test]
 fn a_restarted_candidate_keeps_no_policy_table_that_lacks_its_base_chains() -> Result<()> {
     scenario(|fabric| {
@@ -268,11 +268,11 @@ fn a_restarted_candidate_keeps_no_policy_table_that_lacks_its_base_chains() -> R
         // An orderly stop saves the peers' records, from which the next run knows the backend.
         hosts[1].terminate()?;
         for (family, chain) in [
-            ("inet", "forward"),
-            ("inet", "output"),
-            ("bridge", "forward"),
+            ("inet", "filter-forward"),
+            ("inet", "route-output"),
+            ("bridge", "filter-forward"),
         ] {
-            let chain = format!("chain {family} weftpolicy-weft {chain}");
+            let chain = format!("chain {family} weft_latch-weft {chain}");
             kernel::nft(&candidate, &format!("flush {chain}; delete {chain}"))?;
         }
         deadline::until_true("nothing filters the candidate", SOON, connects)?;
@@ -282,7 +282,7 @@ fn a_restarted_candidate_keeps_no_policy_table_that_lacks_its_base_chains() -> R
         hosts[1].launch(&[])?;
         hosts[1].wait_ready()?;
         let rules = candidate.filters()?;
-        ensure!(rules.contains("to a VIP's backend"), "{rules}");
+        ensure!(rules.contains("jump output"), "{rules}");
         ensure!(!connects()?, "the candidate reaches an isolated backend");
         Ok(())
     })

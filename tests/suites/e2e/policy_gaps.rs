@@ -55,9 +55,9 @@ fn a_flow_that_damaged_rules_let_in_ends_when_they_are_restored() -> Result<()> 
         let [web, _front, other] = launch(fabric, &mut host)?;
         apply(fabric, &host, WEB)?;
         for (port, damage) in (9000..).zip([
-            "flush map inet weftpolicy-weft ingress-4-to",
-            "flush chain inet weftpolicy-weft evaluate",
-            "insert rule inet weftpolicy-weft evaluate return",
+            "flush map inet weft_latch-weft ingress-4-to",
+            "flush chain inet weft_latch-weft evaluate",
+            "insert rule inet weft_latch-weft evaluate return",
         ]) {
             let (server, client) = (udp(&web, port)?, udp(&other, 0)?);
             let arrives = || {
@@ -71,7 +71,7 @@ fn a_flow_that_damaged_rules_let_in_ends_when_they_are_restored() -> Result<()> 
             deadline::until_true("the flow gets in", LIMIT, arrives)?;
             host.launch(&[])?;
             host.wait_ready()?;
-            let repaired = || Ok(!host.expect(&["doctor", "--plan"])?.contains("policies"));
+            let repaired = || Ok(!host.expect(&["doctor", "--plan"])?.contains("rules for"));
             deadline::until_true("the rules are back", LIMIT, repaired)?;
             // A late answer must not make the server look like the client.
             server.send_to(b"!", (other.address(), client.local_addr()?.port()))?;
@@ -110,10 +110,10 @@ fn a_flush_of_the_ruleset_opens_nothing_also_after_a_restart() -> Result<()> {
         };
         for damage in [
             "nft flush ruleset",
-            "! nft delete table inet weftpolicy-weft",
+            "! nft delete table inet weft_latch-weft",
         ] {
             let is_written = || {
-                Ok(owned(&host)? >= 5 && host.expect(&["doctor", "--plan"])?.contains("nothing"))
+                Ok(owned(&host)? >= 2 && host.expect(&["doctor", "--plan"])?.contains("nothing"))
             };
             deadline::until_true("all tables are written", LIMIT, is_written)?;
             host.freeze()?;

@@ -73,14 +73,14 @@ fn many_peers_and_ports_are_one_rule_and_too_many_rules_allow_nothing() -> Resul
             )?;
             ensure!(asks(&front)? == allowed && !asks(&other)?);
             ensure!(
-                super::policy_gaps::shell(&host, "nft list table inet weftpolicy-weft")?
+                super::policy_gaps::shell(&host, "nft list table inet weft_latch-weft")?
                     .matches("comment \"big\"")
                     .count()
                     == 2,
                 "one rule for each direction"
             );
             ensure!(
-                !host.expect(&["doctor", "--plan"])?.contains("policies"),
+                !host.expect(&["doctor", "--plan"])?.contains("rules for"),
                 "the table is read as it was written"
             );
         }

@@ -16,7 +16,7 @@ use super::policy_gaps::{JAIL, hears, shell, udp};
 use super::policy_limits::launch;
 
 const LIMIT: Duration = Duration::from_secs(30);
-const TABLE: &str = "weftpermit";
+const PERMITS: &str = "permit/";
 
 /// Drops a host's gossip sessions, and leaves VXLAN working.
 pub(super) const CUT: &str = "nft 'add table inet cut
@@ -77,7 +77,7 @@ fn a_container_is_closed_until_it_has_its_names_and_loses_no_packet() -> Result<
         let early = start_in_docker(fabric, &host, "early")?;
         wait_reaches(early.netns(), other.address(), LIMIT)?;
         ensure!(
-            !host.netns().filters()?.contains(TABLE),
+            !host.netns().filters()?.contains(PERMITS),
             "a cluster that never had a policy has no permits"
         );
         host.expect(&["detach", "--id", "early", early.netns().name()])?;
@@ -210,7 +210,7 @@ fn a_new_host_attaches_no_container_until_a_peer_has_answered() -> Result<()> {
         for (container, address) in containers.iter_mut().zip(["10.32.0.1/24", "10.32.0.2/24"]) {
             hosts[0].attach_with(container, &["--address", address, "--timeout", "30s"])?;
         }
-        ensure!(!hosts[0].netns().filters()?.contains(TABLE));
+        ensure!(!hosts[0].netns().filters()?.contains(PERMITS));
         wait_reaches(containers[0].netns(), containers[1].address(), LIMIT).map(drop)
     })
 }

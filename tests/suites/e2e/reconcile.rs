@@ -62,7 +62,7 @@ fn kernel_snapshot(host: &Netns) -> Result<String> {
     let ruleset = host.filters()?;
     let mut tables = ruleset.split("\n}\n");
     let table = tables
-        .find(|table| table.starts_with("table inet weft-weft {"))
+        .find(|table| table.starts_with("table inet weft_latch-weft {"))
         .context("the filter is missing")?;
     let table: Vec<&str> = table
         .lines()
@@ -185,12 +185,12 @@ fn links_taken_from_their_group_are_put_back() -> Result<()> {
 
 #[test]
 fn the_deleted_filter_comes_back() -> Result<()> {
-    repaired(|host| kernel::nft(host, "delete table inet weft-weft\n").map(drop))
+    repaired(|host| kernel::nft(host, "delete table inet weft_latch-weft\n").map(drop))
 }
 
 #[test]
 fn an_emptied_filter_is_filled_again() -> Result<()> {
-    repaired(|host| kernel::nft(host, "flush table inet weft-weft\n").map(drop))
+    repaired(|host| kernel::nft(host, "flush table inet weft_latch-weft\n").map(drop))
 }
 
 #[test]

@@ -89,7 +89,12 @@ fn a_stale_copy_loads_and_is_replaced() -> Result<()> {
         );
         let saved = wait_rules(
             host,
-            &["weftviasleeve", "weftegress", "weftsubnets", "flags owner"],
+            &[
+                "weftviasleeve",
+                "jump egress/",
+                "jump subnets/",
+                "flags owner",
+            ],
         )?;
         check_saved_ruleset(host.netns())?;
 

@@ -38,9 +38,9 @@ fn damages() -> [Damage; 3] {
         ),
         (
             "the filter",
-            |host| kernel::nft(host, "delete table inet weft-weft\n").map(drop),
+            |host| kernel::nft(host, "delete table inet weft_latch-weft\n").map(drop),
             |host| {
-                Ok(kernel::nft(host, "list table inet weft-weft\n")
+                Ok(kernel::nft(host, "list table inet weft_latch-weft\n")
                     .is_ok_and(|it| it.contains("10.99.0.2")))
             },
         ),

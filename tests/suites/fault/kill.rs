@@ -99,7 +99,7 @@ fn filter(host: &Host, of_containers: &BTreeSet<String>) -> Result<Vec<String>> 
         "ndp_macs",
         "ndp_targets",
     ] {
-        if let Some(begin) = rules.find(&format!("set {set} {{")) {
+        if let Some(begin) = rules.find(&format!("set ports/{set} {{")) {
             let end = rules[begin..].find("\n\t}").context("a set has an end")?;
             rules.replace_range(begin..begin + end, "");
         }

@@ -71,7 +71,7 @@ fn a_container_that_opens_connections_without_end_costs_only_itself() -> Result<
                 "600",
             )?)
         })?;
-        let rules = || kernel::nft(host, "list table inet weftlimits-weft\n");
+        let rules = || kernel::nft(host, "list set inet weft_latch-weft limits/others4\n");
         ensure!(
             rules().is_err(),
             "containers are limited although there is room"
@@ -104,7 +104,7 @@ fn a_container_that_opens_connections_without_end_costs_only_itself() -> Result<
                 taken < SHARE + 1500,
                 "{} to {to} has taken {taken} entries:\n{}",
                 from.name(),
-                rules()?
+                host.filters()?
             );
         }
 

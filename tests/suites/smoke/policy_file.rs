@@ -117,7 +117,7 @@ fn a_new_policy_ends_what_it_forbids_and_nothing_else() -> Result<()> {
             "without policies all may talk"
         );
         let left = hosts[0].netns().filters()?;
-        ensure!(!left.contains("weftpolicy"), "{left}");
+        ensure!(!left.contains("jump forward"), "{left}");
         Ok(())
     })
 }
@@ -178,9 +178,8 @@ fn policies_are_shown_tested_counted_and_outlive_their_router() -> Result<()> {
             asks(&front)? && !asks(&other)?,
             "the kernel goes on without the router"
         );
-        let rules = |host: &Host| {
-            Ok::<_, anyhow::Error>(host.netns().filters()?.contains("weftpolicy-weft"))
-        };
+        let rules =
+            |host: &Host| Ok::<_, anyhow::Error>(host.netns().filters()?.contains("jump forward"));
         let peer = hosts[1].address().to_string();
         hosts[0].launch(&[&peer])?;
         hosts[0].wait_ready()?;

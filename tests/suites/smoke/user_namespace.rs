@@ -52,8 +52,8 @@ fn a_router_does_without_a_datapath_rather_than_without_its_filter() -> Result<(
         let has_fastpath = allows_payload_writes(&netns);
         mesh(&mut hosts, &[])?;
         wait_all_on(&hosts, if has_fastpath { "fastpath" } else { "sleeve" })?;
-        let filter = kernel::nft(&netns, "list table inet weft-weft\n")?;
-        ensure!(filter.contains("@mesh_tcp"), "{filter}");
+        let filter = kernel::nft(&netns, "list table inet weft_latch-weft\n")?;
+        ensure!(filter.contains("@boundary/mesh_tcp"), "{filter}");
         hosts[0].allocated("first")?;
         deadline::until_true("the router reports no error", LIMIT, || {
             Ok(problems::in_status(&hosts[0])?

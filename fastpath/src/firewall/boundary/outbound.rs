@@ -88,9 +88,8 @@ pub struct Hidden {
 }
 
 impl Outbound {
-    /// Returns the chains that [`exit_rules`] need.
-    pub(super) fn chains(&self, inbound: &Inbound) -> Vec<(String, Chain)> {
-        let mut chains = Vec::new();
+    /// Adds the chains that [`exit_rules`] need.
+    pub(super) fn add_chains(&self, table: &mut Table, inbound: &Inbound) {
         let mut exit = vec![
             Rule::new("of another cluster")
                 .iifname_not(inbound.bridge.as_str())
@@ -99,7 +98,7 @@ impl Outbound {
         if inbound.is_gateway {
             let mut origin = origin();
             if let Some(hidden) = &self.hidden {
-                origin.rules.push(
+                origin.push(
                     Rule::new("to this host, before DNAT")
                         .ct_state(state::NEW)
                         .ct_label(FROM_OVERLAY)
@@ -113,10 +112,10 @@ impl Outbound {
                         .ct_status(status::DNAT)
                         .jump(HIDDEN),
                 );
-                chains.push((HIDDEN.to_owned(), hidden.chain()));
-                chains.push(("dialling".to_owned(), dialling(inbound)));
+                table.add_chain(HIDDEN, hidden.chain());
+                pipeline::HIDDEN_OUTPUT.add_to(table, dialling(inbound));
             }
-            chains.push(("origin".to_owned(), origin));
+            pipeline::OVERLAY_LABEL.add_to(table, origin);
             exit.extend([
                 Rule::new("DNAT").ct_status(status::DNAT).return_(),
                 Rule::new("with a VIP as its source")
@@ -132,8 +131,7 @@ impl Outbound {
             );
         }
         exit.push(Rule::new(DropReason::NotAnExit).counter().drop());
-        chains.push((EXIT.to_owned(), Chain::regular(exit)));
-        chains
+        table.add_chain(EXIT, Chain::regular(exit));
     }
 
     /// Returns the rules that close the bridge address of a hidden host to its NICs too.
@@ -156,8 +154,8 @@ impl Outbound {
     }
 }
 
-fn origin() -> Chain {
-    pipeline::OVERLAY_LABEL.with(vec![
+fn origin() -> Vec<Rule> {
+    vec![
         Rule::new("from another host")
             .mark(MARK_FROM_OVERLAY)
             .ct_state(state::NEW | state::ESTABLISHED)
@@ -170,11 +168,11 @@ fn origin() -> Chain {
             .ct_state(state::NEW | state::ESTABLISHED | state::RELATED)
             .mark_set(0)
             .build(),
-    ])
+    ]
 }
 
-/// Builds the chain for what a hidden host sends from its bridge address.
-fn dialling(inbound: &Inbound) -> Chain {
+/// Returns the rules for what a hidden host sends from its bridge address.
+fn dialling(inbound: &Inbound) -> Vec<Rule> {
     let mut rules = Vec::new();
     for range in &inbound.ranges {
         let ip = IpVersion::of(range.addr());
@@ -188,7 +186,7 @@ fn dialling(inbound: &Inbound) -> Chain {
                 .drop()
         }));
     }
-    pipeline::HIDDEN_OUTPUT.with(rules)
+    rules
 }
 
 /// Returns the rules for packets that are forwarded to a NIC.

@@ -170,24 +170,27 @@ const _: () = assert!(
 pub(super) fn table(filter: &Filter) -> Table {
     let mut table = Table::default();
     let from_range = filter.inbound.add_range_source(&mut table);
-    table.add_chain("prerouting", prerouting(from_range));
-    table.add_chain("input", input(filter));
-    table.add_chain("forward", forward(filter));
+    pipeline::FILTER_PREROUTING.add_to(&mut table, prerouting(from_range));
+    pipeline::FILTER_INPUT.add_to(&mut table, input(filter));
+    pipeline::FILTER_FORWARD.add_to(&mut table, forward(filter));
     table.add_chain(CONTAINER, container(filter));
     table.add_chain(inbound::CHAIN, filter.inbound.chain());
-    table.chains.extend(filter.outbound.chains(&filter.inbound));
+    filter.outbound.add_chains(&mut table, &filter.inbound);
     // This chain writes to packets, which recent kernels forbid in a user namespace. They refuse
     // the whole table even if no rule jumps to the chain, so it is added only with VXLAN.
     if filter.vxlan_port.is_some() {
         table.add_chain(DISGUISED, disguised());
     }
-    table.chains.extend(output(filter));
+    let output = output(filter);
+    if !output.is_empty() {
+        pipeline::FILTER_OUTPUT.add_to(&mut table, output);
+    }
     if let Some(interfaces) = &filter.interfaces {
         // `lo` carries VXLAN between two routers on one host.
         let names = interfaces.iter().map(String::as_str).chain(["lo"]);
         table.add_set(TRUSTED, Set::interfaces(names));
         table.add_set(PEER_PORTS, Set::ports(filter.peer_ports.iter().copied()));
-        table.add_chain("postrouting", postrouting(filter));
+        pipeline::FILTER_POSTROUTING.add_to(&mut table, postrouting(filter));
         if let Some(port) = filter.vxlan_port {
             table.add_chain(ROUTED, routed(port));
             table.add_chain(UNTRUSTED, untrusted());
@@ -208,7 +211,7 @@ pub(super) fn table(filter: &Filter) -> Table {
     with_counters(table)
 }
 
-fn prerouting(from_range: Vec<Rule>) -> Chain {
+fn prerouting(from_range: Vec<Rule>) -> Vec<Rule> {
     let rules = [IP_DADDR, IP_SADDR].map(|address| {
         // The first comparison with 127 ends the rule cheaply for most packets. It is repeated
         // after `nfproto`, because only there can `nft` print it as an IP address.
@@ -219,10 +222,10 @@ fn prerouting(from_range: Vec<Rule>) -> Chain {
             .iifgroup(GROUP)
             .drop_counted(Blame::Source)
     });
-    pipeline::FILTER_PREROUTING.with(rules.into_iter().chain(from_range).collect())
+    rules.into_iter().chain(from_range).collect()
 }
 
-fn input(filter: &Filter) -> Chain {
+fn input(filter: &Filter) -> Vec<Rule> {
     let mut rules = Vec::new();
     if filter.vxlan_port.is_some() {
         rules.extend(from_peers(filter));
@@ -254,7 +257,7 @@ fn input(filter: &Filter) -> Chain {
         );
     }
     rules.extend(filter.outbound.nic_rules(&filter.inbound));
-    pipeline::FILTER_INPUT.with(rules)
+    rules
 }
 
 /// Returns the rules that accept VXLAN from peers. The rules do not check the protocol or the
@@ -301,7 +304,7 @@ fn container(filter: &Filter) -> Chain {
     Chain::regular(rules)
 }
 
-fn forward(filter: &Filter) -> Chain {
+fn forward(filter: &Filter) -> Vec<Rule> {
     let bridge = filter.inbound.bridge.as_str();
     let mut rules = vec![
         Rule::new("between containers")
@@ -346,7 +349,7 @@ fn forward(filter: &Filter) -> Chain {
     if filter.vxlan_port.is_some() {
         rules.extend(like_vxlan(DISGUISED));
     }
-    pipeline::FILTER_FORWARD.with(rules)
+    rules
 }
 
 /// Returns the rules that send to `chain` the packets which could become VXLAN, whatever their
@@ -392,9 +395,8 @@ fn lower_ttl(ip: IpVersion) -> Rule {
         .build()
 }
 
-/// Returns the chain against addresses that this host's programs must not use, if there are
-/// any.
-fn output(filter: &Filter) -> Option<(String, Chain)> {
+/// Returns the rules against addresses that this host's programs must not use.
+fn output(filter: &Filter) -> Vec<Rule> {
     let mut rules = snat_address_rules(filter, RuleBuilder::inet_saddr);
     // With `IP_FREEBIND`, Linux lets any user send from any IPv6 address.
     for range in &filter.inbound.ranges {
@@ -409,7 +411,7 @@ fn output(filter: &Filter) -> Option<(String, Chain)> {
             );
         }
     }
-    (!rules.is_empty()).then(|| ("output".to_owned(), pipeline::FILTER_OUTPUT.with(rules)))
+    rules
 }
 
 /// Returns the rules that keep this host's sockets off its SNAT addresses, in the given `field`.
@@ -424,7 +426,7 @@ fn snat_address_rules(filter: &Filter, field: fn(RuleBuilder, IpAddr) -> RuleBui
     rules.collect()
 }
 
-fn postrouting(filter: &Filter) -> Chain {
+fn postrouting(filter: &Filter) -> Vec<Rule> {
     let mut rules = vec![
         Rule::new(DropReason::UntrustedInterface)
             .with(has_vxlan_source_port)
@@ -441,7 +443,7 @@ fn postrouting(filter: &Filter) -> Chain {
         let rule = Rule::new("routed by this host").iifgroup_not(GROUP);
         rules.push(rule.goto(ROUTED));
     }
-    pipeline::FILTER_POSTROUTING.with(rules)
+    rules
 }
 
 fn routed(vxlan_port: u16) -> Chain {

@@ -5,9 +5,10 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use proptest::collection::btree_set;
 use proptest::option;
 use proptest::prelude::*;
-use weft_nftables::{Chain, Element, Expression, TableState};
+use weft_nftables::{Chain, Element, Expression, TableChange, TableState};
 
 use super::*;
+use crate::{pipeline, ruleset};
 
 fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
@@ -23,14 +24,19 @@ fn desired_state() -> Filter {
 }
 
 fn converged(filter: &Filter) -> TableState {
-    TableState {
-        table: Some(filter.table()),
-        ..TableState::default()
+    let mut state = TableState::default();
+    for change in plan_filter(Some(filter), &state) {
+        state.after(&change);
     }
+    state
 }
 
 fn plan_filter(desired: Option<&Filter>, state: &TableState) -> Vec<TableChange> {
-    plan_table(desired, state.table.as_ref())
+    let parts = vec![
+        (pipeline::FILTER_INPUT, desired.map(Filter::table)),
+        (pipeline::POLICY_FORWARD, None),
+    ];
+    ruleset::plan(pipeline::PACKETS, parts, state.table.as_ref())
 }
 
 fn lines(changes: &[TableChange]) -> Vec<String> {
@@ -42,11 +48,11 @@ fn from_nothing_the_whole_filter_is_written_and_to_nothing_it_is_deleted() {
     let nothing = TableState::default();
     assert_eq!(
         lines(&plan_filter(Some(&desired_state()), &nothing)),
-        ["create the source filter: VXLAN on port 6784 from 2 peers"]
+        ["create the rules for packets: the table is missing"]
     );
     assert_eq!(
         lines(&plan_filter(None, &converged(&desired_state()))),
-        ["delete the source filter"]
+        ["delete the rules for packets"]
     );
     assert_eq!(plan_filter(None, &nothing), []);
 }
@@ -59,9 +65,9 @@ fn a_peer_that_comes_or_goes_is_an_element_and_nothing_else() {
     assert_eq!(
         lines(&plan_filter(Some(&changed), &converged(&desired_state()))),
         [
-            "source filter: add to mesh_tcp: 16783",
-            "source filter: remove from sources4: 192.0.2.2",
-            "source filter: add to sources4: 192.0.2.3",
+            "rules for packets: add to boundary/mesh_tcp: 16783",
+            "rules for packets: remove from boundary/sources4: 192.0.2.2",
+            "rules for packets: add to boundary/sources4: 192.0.2.3",
         ]
     );
 }
@@ -78,43 +84,39 @@ fn many_elements_are_still_one_line() {
 }
 
 #[test]
-fn a_damaged_table_is_replaced_with_a_reason() {
-    let why = |change: &dyn Fn(&mut Table)| {
+fn a_damaged_table_is_repaired_with_a_reason() {
+    let repair = |damage: &dyn Fn(&mut Table)| {
         let mut state = converged(&desired_state());
-        change(state.table.as_mut().unwrap());
-        let mut lines = lines(&plan_filter(Some(&desired_state()), &state));
-        assert_eq!(lines.len(), 1, "{lines:?}");
-        lines.remove(0)
+        damage(state.table.as_mut().unwrap());
+        lines(&plan_filter(Some(&desired_state()), &state)).join("; ")
     };
-    let replace = |cause: &str| format!("replace the source filter: {cause}");
-    assert_eq!(why(&|table| table.flags = 1), replace("it is dormant"));
     assert_eq!(
-        why(&|table| drop(table.chains.remove("container"))),
-        replace("chain container is missing")
+        repair(&|table| table.flags = 1),
+        "replace the rules for packets: it is dormant"
     );
     assert_eq!(
-        why(&|table| drop(table.chains.get_mut("input").unwrap().rules.remove(1))),
-        replace("chain input differs")
-    );
-    assert_eq!(
-        why(&|table| table
+        repair(&|table| table
             .chains
-            .get_mut("input")
+            .get_mut("boundary/input")
             .unwrap()
-            .base
-            .as_mut()
-            .unwrap()
-            .accepts = false),
-        replace("chain input differs")
-    );
-    let strange = Chain::default();
-    assert_eq!(
-        why(&|table| drop(table.chains.insert("mine".into(), strange.clone()))),
-        replace("chain mine is unexpected")
+            .rules
+            .truncate(1)),
+        "rules for packets: rewrite boundary/input"
     );
     assert_eq!(
-        why(&|table| table.sets.get_mut("sources4").unwrap().flags = 4),
-        replace("set sources4 differs")
+        repair(&|table| {
+            let chain = table.chains.get_mut("filter-input").unwrap();
+            chain.base.as_mut().unwrap().accepts = false;
+        }),
+        "replace the rules for packets: chain filter-input differs"
+    );
+    assert_eq!(
+        repair(&|table| table.add_chain("mine", Chain::default())),
+        "rules for packets: remove 1 chains and 0 sets"
+    );
+    assert_eq!(
+        repair(&|table| table.sets.get_mut("boundary/sources4").unwrap().flags = 4),
+        "replace the rules for packets: set boundary/sources4 differs"
     );
 }
 
@@ -127,7 +129,7 @@ fn another_port_or_destination_is_another_filter() {
     for changed in [port, destination] {
         let changes = plan_filter(Some(&changed), &converged(&desired_state()));
         assert!(
-            matches!(changes[..], [TableChange::Replace { .. }]),
+            matches!(changes.last(), Some(TableChange::Rewrite { .. })),
             "{changes:?}"
         );
     }
@@ -237,7 +239,7 @@ proptest! {
         for change in plan_filter(desired_state.as_ref(), &state) {
             state.after(&change);
         }
-        let wanted = desired_state.as_ref().map(Filter::table);
+        let wanted = desired_state.as_ref().and_then(|filter| converged(filter).table);
         prop_assert_eq!(&state.table, &wanted);
         prop_assert_eq!(plan_filter(desired_state.as_ref(), &state), vec![]);
     }
@@ -270,6 +272,6 @@ proptest! {
             }
             state.after(&change);
         }
-        prop_assert_eq!(state.table, Some(desired_state.table()));
+        prop_assert_eq!(state.table, converged(&desired_state).table);
     }
 }

@@ -44,7 +44,7 @@ use super::anti_spoofing::{MACS, PORTS, REPORT_V1};
 use super::flood;
 use crate::MacAddr;
 use crate::multicast::{IGMP_V1_REPORT, IGMP_V2_REPORT};
-use crate::names::HOST_VETH_PREFIX;
+use crate::names::{BridgeName, HOST_VETH_PREFIX};
 
 const CHAIN: &str = "deliver";
 const UNCHECKED: &str = "unchecked";
@@ -84,11 +84,13 @@ pub(super) fn remember_sender() -> Rule {
         .build()
 }
 
-/// Returns the rule that jumps to [`chain`] for frames that leave by a local port.
-pub(super) fn dispatch() -> Rule {
-    Rule::new("to a local port")
-        .starts_with(OIFNAME, HOST_VETH_PREFIX)
-        .jump(CHAIN)
+/// Returns the rule that leads to [`chain`] for frames that leave by a local port.
+pub(super) fn dispatch(bridge: &BridgeName) -> Rule {
+    let mut rule = Rule::new("to a local port").starts_with(OIFNAME, HOST_VETH_PREFIX);
+    if bridge.as_str().starts_with(HOST_VETH_PREFIX) {
+        rule = rule.not_starts_with(OIFNAME, bridge.uplinks());
+    }
+    rule.goto(CHAIN)
 }
 
 /// Returns the name and the rules of the chain that filters frames leaving by a local port.

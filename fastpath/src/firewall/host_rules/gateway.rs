@@ -36,18 +36,15 @@ use weft_nftables::ether_type::{ARP, IPV4, IPV6};
 use weft_nftables::field::{
     ARP_DADDR_IP, ARP_SADDR_IP, ETHER_SADDR, Field, IIFNAME, IP_SADDR, IP6_SADDR, NDP_TARGET,
 };
-use weft_nftables::{
-    Chain, Element, Family, IpVersion, Key, Rule, Set, Table, TableChange, TableId,
-};
+use weft_nftables::{Chain, Element, IpVersion, Key, Rule, Set, Table};
 use weft_problem::DropReason;
 
 use super::anti_spoofing::{self, ADVERTISEMENT, SpoofCheck};
 use crate::drops::{Blame, DropExt as _, with_counters};
-use crate::names::{BridgeName, GROUP, table_name};
+use crate::names::GROUP;
 use crate::pipeline;
 use crate::policy::secondary::GatewayBridge;
 
-const WHAT: &str = "filter for new ports of Docker's gateway bridge";
 /// How the names of Docker's host veths begin.
 pub(super) const DOCKER_VETH: &str = "veth";
 const KNOWN: &str = "known";
@@ -73,28 +70,8 @@ pub(super) fn add_checks(mut table: Table, checks: &BTreeMap<String, SpoofCheck>
     with_counters(table)
 }
 
-pub(crate) fn table_id(bridge: &BridgeName) -> TableId {
-    TableId {
-        family: Family::Bridge,
-        name: table_name(UNKNOWN, bridge),
-        what: WHAT,
-    }
-}
-
-/// Returns the changes that reconcile the table for the ports without one of these `checks`.
-pub(crate) fn plan(
-    checks: &BTreeMap<String, SpoofCheck>,
-    bridge: &GatewayBridge,
-    needs_permits: bool,
-    found: Option<&Table>,
-) -> Vec<TableChange> {
-    let wanted =
-        (needs_permits || !checks.is_empty()).then(|| table(checks, bridge, needs_permits));
-    let summary = format!("{} ports are known", checks.len());
-    Table::plan_parts(wanted.as_ref(), found, WHAT, &summary)
-}
-
-fn table(
+/// Builds the table for the ports without one of these `checks`.
+pub(crate) fn table(
     checks: &BTreeMap<String, SpoofCheck>,
     bridge: &GatewayBridge,
     needs_permits: bool,
@@ -138,7 +115,7 @@ fn table(
     let advertised = Rule::new(DropReason::SpoofedNdp)
         .in_set(NDP_TARGET, TAKEN_TARGETS)
         .drop_counted(Blame::InputPort);
-    table.add_chain("prerouting", pipeline::UNKNOWN_PORTS.with(vec![dispatch]));
+    pipeline::UNKNOWN_PORTS.add_to(&mut table, vec![dispatch]);
     table.add_chain(UNKNOWN, Chain::regular(unknown()));
     table.add_chain(ADVERTISED, Chain::regular([advertised]));
     with_counters(table)

@@ -27,19 +27,18 @@
 //! does the same for clients that this host DNATs to a container on another host, as a load
 //! balancer does. Packets that are only routed to a container keep their source.
 //!
-//! IPv6 has the same rules in the table `ip6 weft-<bridge>`. Neighbour discovery traverses this
-//! hook too, but the kernel does not translate untracked packets.
+//! IPv6 has the same rules. Neighbour discovery traverses this hook too, but the kernel does not
+//! translate untracked packets.
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
-use weft_nftables::{Element, IpVersion, Rule, RuleBuilder, Set, Table, status};
+use weft_nftables::{IpVersion, Rule, RuleBuilder, Set, Table, status};
 
 use crate::names::BridgeName;
 use crate::nat::ephemeral::EphemeralPorts;
-use crate::pipeline::{self, MarkExt as _, route_marks_of};
+use crate::pipeline::{MarkExt as _, route_marks_of};
 
 /// The name of the nftables set that holds the addresses of this host's containers.
 const HERE: &str = "here";
@@ -49,7 +48,7 @@ const OUTWARD: &str = "containers to external networks";
 /// The masquerade settings for one IP version.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Masquerade {
-    /// The container address range. It determines the IP version of the table.
+    /// The container address range. It determines the IP version of the rules.
     pub range: IpNet,
     /// Former address ranges that containers of this host still use. Their traffic to external
     /// networks is also masqueraded.
@@ -62,12 +61,6 @@ pub struct Masquerade {
     /// The addresses of the containers on this host. DNATed connections to these addresses are not
     /// masqueraded, so the containers see the real client address.
     pub here: BTreeSet<IpAddr>,
-}
-
-impl fmt::Display for Masquerade {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "traffic leaving {}", self.range.trunc())
-    }
 }
 
 impl Masquerade {
@@ -89,21 +82,18 @@ impl Masquerade {
         rules.any(|rule| &*rule.comment == OUTWARD)
     }
 
-    /// Builds the nftables table.
-    pub(crate) fn table(&self, bridge: &BridgeName, ports: EphemeralPorts) -> Table {
+    /// Adds its set to the part, and returns its rules.
+    pub(super) fn add_to(
+        &self,
+        table: &mut Table,
+        bridge: &BridgeName,
+        ports: EphemeralPorts,
+    ) -> Vec<Rule> {
         let ip = IpVersion::of(self.range.addr());
-        let base = match ip {
-            IpVersion::V4 => pipeline::MASQUERADE4,
-            IpVersion::V6 => pipeline::MASQUERADE6,
-        };
-        let here = self.here.iter().copied().map(Element::Address);
+        table.add_set(ip.name(HERE), Set::addresses(ip, &self.here));
         let mut rules = self.outward_rules(ip, bridge, ports);
         rules.extend(self.inward_rules(ip, bridge));
-
-        let mut table = Table::default();
-        table.add_chain("postrouting", base.with(rules));
-        table.add_set(HERE, Set::new(ip.key(), here.collect()));
-        table
+        rules
     }
 
     /// Returns the rules for connections from containers.
@@ -121,7 +111,7 @@ impl Masquerade {
         };
         let leaves = |range: IpNet| {
             move |rule: RuleBuilder| {
-                rule.ip_saddr(range)
+                rule.inet_saddr(range)
                     .ip_daddr_not(range)
                     .ip_daddr_not(multicast)
                     .oifname_not(bridge.as_str())
@@ -132,6 +122,7 @@ impl Masquerade {
         if self.has_subnet_routes {
             rules.push(
                 Rule::new("to a routed subnet")
+                    .nfproto(ip)
                     .mark_prefix(route_marks_of(bridge))
                     .accept(),
             );
@@ -155,7 +146,8 @@ impl Masquerade {
     /// Returns the rules for connections to containers.
     fn inward_rules(&self, ip: IpVersion, bridge: &BridgeName) -> [Rule; 2] {
         let enters = |rule: RuleBuilder| {
-            rule.ip_saddr_not(self.range)
+            rule.nfproto(ip)
+                .ip_saddr_not(self.range)
                 .ip_daddr(self.range)
                 .oifname(bridge.as_str())
         };
@@ -167,7 +159,7 @@ impl Masquerade {
             Rule::new("DNATed clients to remote containers")
                 .with(enters)
                 .ct_status(status::DNAT)
-                .ip_daddr_not_in(ip, HERE)
+                .ip_daddr_not_in(ip, &ip.name(HERE))
                 .masquerade(),
         ]
     }

@@ -90,12 +90,12 @@ pub(super) fn table(bridge: &BridgeName, wanted: &HostRules) -> Table {
     }
     prerouting.push(delivery::remember_sender());
     input.push(link_local::input_rule());
-    let mut postrouting = vec![delivery::dispatch()];
+    let mut postrouting = vec![delivery::dispatch(bridge)];
     postrouting.extend(uplinks::dispatch(bridge));
 
-    table.add_chain("prerouting", pipeline::PORTS_IN.with(prerouting));
-    table.add_chain("input", pipeline::PORTS_TO_HOST.with(input));
-    table.add_chain("postrouting", pipeline::PORTS_OUT.with(postrouting));
+    pipeline::PORTS_IN.add_to(&mut table, prerouting);
+    pipeline::PORTS_TO_HOST.add_to(&mut table, input);
+    pipeline::PORTS_OUT.add_to(&mut table, postrouting);
     with_counters(table)
 }
 

@@ -4,12 +4,13 @@ use std::collections::BTreeSet;
 
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
-use weft_nftables::TableState;
+use weft_nftables::{TableChange, TableState};
 
 use super::*;
 use crate::MacAddr;
-use crate::firewall::tables::tables;
-use crate::policy::Enforcement;
+use crate::firewall::parts::{self, Observed, Ruleset};
+use crate::policy::{Enforcement, Grant};
+use crate::subnets::routing::HostRouting;
 
 fn spoof_check(last: u8) -> SpoofCheck {
     let address = Ipv4Addr::new(10, 32, 0, last);
@@ -63,17 +64,24 @@ fn plan_policy(
     actual: &PolicyState,
 ) -> Vec<PolicyChange> {
     let mut changes = Vec::new();
-    for table in tables(bridge, None, desired, &Enforcement::default(), None) {
-        let what = table.id.what;
-        let found = actual
-            .tables
-            .get(what)
-            .and_then(|state| state.table.as_ref());
-        changes.extend(
-            (table.plan)(found, &crate::subnets::routing::HostRouting::default())
-                .into_iter()
-                .map(|change| PolicyChange::Table(what, change)),
-        );
+    let ruleset = Ruleset {
+        bridge,
+        filter: None,
+        rules: desired,
+        enforcement: &Enforcement::default(),
+        latch: None,
+    };
+    for table in pipeline::TABLES {
+        let found = actual.tables.get(table.what);
+        let on = Observed {
+            found: found.and_then(|state| state.table.as_ref()),
+            host: &HostRouting::default(),
+            conntrack_limits: None,
+            others_translate: &|| false,
+        };
+        for change in parts::plan(table, &ruleset.parts(Grant::All), on) {
+            changes.push(PolicyChange::Table(table.what, change));
+        }
     }
     changes.extend(
         plan_forward(desired, &actual.forward)
@@ -142,10 +150,8 @@ fn from_nothing_all_is_made_and_to_nothing_all_is_removed() {
     assert_eq!(
         lines(&desired_state(), &actual),
         [
-            "create the masquerade: traffic leaving 10.32.0.0/12",
-            "create the IPv6 masquerade: traffic leaving fd00:32::a20:0/108",
-            "create the invalid packet filter: for translated connections",
-            "create the port rules: 1 ports with a spoof check",
+            "create the rules for frames: the table is missing",
+            "create the rules for packets: the table is missing",
             "FORWARD chain of iptables-legacy: accept traffic from the bridge",
             "FORWARD chain of iptables-legacy: accept replies to the bridge",
         ]
@@ -156,10 +162,8 @@ fn from_nothing_all_is_made_and_to_nothing_all_is_removed() {
     assert_eq!(
         lines(&HostRules::default(), &actual),
         [
-            "delete the masquerade",
-            "delete the IPv6 masquerade",
-            "delete the invalid packet filter",
-            "delete the port rules",
+            "delete the rules for frames",
+            "delete the rules for packets",
             "FORWARD chain of iptables-legacy: remove a Weft rule",
             "FORWARD chain of iptables-legacy: remove a Weft rule",
         ]
@@ -188,13 +192,13 @@ fn another_port_adds_set_elements_and_no_rule() {
     assert_eq!(
         lines(&more, &actual),
         [
-            "port rules: add to addresses4: wv02 with 10.32.0.2",
-            "port rules: add to addresses6: wv02 with fe80::858:aff:fe20:2",
-            "port rules: add to macs: wv02 with 0a:58:0a:20:00:02",
-            "port rules: add to ndp_macs: wv02 with 0a:58:0a:20:00:02",
-            "port rules: add to ndp_targets: wv02 with fe80::858:aff:fe20:2",
-            "port rules: add to pinned: 0a:58:0a:20:00:02",
-            "port rules: add to ports: wv02",
+            "rules for frames: add to ports/addresses4: wv02 with 10.32.0.2",
+            "rules for frames: add to ports/addresses6: wv02 with fe80::858:aff:fe20:2",
+            "rules for frames: add to ports/macs: wv02 with 0a:58:0a:20:00:02",
+            "rules for frames: add to ports/ndp_macs: wv02 with 0a:58:0a:20:00:02",
+            "rules for frames: add to ports/ndp_targets: wv02 with fe80::858:aff:fe20:2",
+            "rules for frames: add to ports/pinned: 0a:58:0a:20:00:02",
+            "rules for frames: add to ports/ports: wv02",
         ]
     );
 }
@@ -209,7 +213,7 @@ fn anti_spoofing_rules_need_a_port_but_then_stay_until_nothing_is_wanted() {
     assert_eq!(
         lines(&none, &actual)
             .iter()
-            .filter(|line| line.contains("port rules"))
+            .filter(|line| line.contains("rules for frames"))
             .count(),
         0
     );
@@ -224,19 +228,21 @@ fn anti_spoofing_rules_need_a_port_but_then_stay_until_nothing_is_wanted() {
     assert_eq!(
         lines(&none, &actual),
         [
-            "port rules: remove from addresses4: wv01 with 10.32.0.1",
-            "port rules: remove from addresses6: wv01 with fe80::858:aff:fe20:1",
-            "port rules: remove from macs: wv01 with 0a:58:0a:20:00:01",
-            "port rules: remove from ndp_macs: wv01 with 0a:58:0a:20:00:01",
-            "port rules: remove from ndp_targets: wv01 with fe80::858:aff:fe20:1",
-            "port rules: remove from pinned: 0a:58:0a:20:00:01",
-            "port rules: remove from ports: wv01",
+            "rules for frames: remove from ports/addresses4: wv01 with 10.32.0.1",
+            "rules for frames: remove from ports/addresses6: wv01 with fe80::858:aff:fe20:1",
+            "rules for frames: remove from ports/macs: wv01 with 0a:58:0a:20:00:01",
+            "rules for frames: remove from ports/ndp_macs: wv01 with 0a:58:0a:20:00:01",
+            "rules for frames: remove from ports/ndp_targets: wv01 with fe80::858:aff:fe20:1",
+            "rules for frames: remove from ports/pinned: 0a:58:0a:20:00:01",
+            "rules for frames: remove from ports/ports: wv01",
         ]
     );
     let changes = plan_policy(&BridgeName::default(), &none, &actual);
     run(&mut actual, &changes);
     assert_eq!(lines(&none, &actual), Vec::<String>::new());
-    assert!(lines(&HostRules::default(), &actual).contains(&"delete the port rules".to_owned()));
+    assert!(
+        lines(&HostRules::default(), &actual).contains(&"delete the rules for frames".to_owned())
+    );
 }
 
 #[test]
@@ -249,7 +255,7 @@ fn limits_for_all_ports_need_no_spoof_check() {
     let changes = plan_policy(&BridgeName::default(), &limits, &actual);
     assert_eq!(
         lines(&limits, &actual),
-        ["create the port rules: 0 ports with a spoof check"]
+        ["create the rules for frames: the table is missing"]
     );
     run(&mut actual, &changes);
     assert_eq!(lines(&limits, &actual), Vec::<String>::new());
@@ -265,11 +271,11 @@ fn limits_for_all_ports_need_no_spoof_check() {
     };
     assert_eq!(
         lines(&fewer, &actual),
-        ["replace the port rules: chain prerouting differs"]
+        ["rules for frames: rewrite ports/prerouting"]
     );
     assert_eq!(
         lines(&HostRules::default(), &actual),
-        ["delete the port rules"]
+        ["delete the rules for frames"]
     );
 }
 
@@ -285,7 +291,7 @@ fn each_local_address_is_one_set_element() {
     let mut actual = PolicyState::default();
     assert_eq!(
         lines(&local(&[1]), &actual),
-        ["create the port rules: 0 ports with a spoof check"]
+        ["create the rules for frames: the table is missing"]
     );
     let changes = plan_policy(&BridgeName::default(), &local(&[1]), &actual);
     run(&mut actual, &changes);
@@ -293,13 +299,13 @@ fn each_local_address_is_one_set_element() {
     assert_eq!(
         lines(&local(&[2]), &actual),
         [
-            "port rules: remove from local: 10.32.0.1",
-            "port rules: add to local: 10.32.0.2"
+            "rules for frames: remove from ports/local: 10.32.0.1",
+            "rules for frames: add to ports/local: 10.32.0.2"
         ]
     );
     assert_eq!(
         lines(&HostRules::default(), &actual),
-        ["delete the port rules"]
+        ["delete the rules for frames"]
     );
 }
 
@@ -318,15 +324,12 @@ fn another_range_or_bridge_is_another_masquerade() {
     other.masquerade = Some(Masquerade::new("10.64.0.0/12".parse().unwrap()));
     assert_eq!(
         lines(&other, &actual),
-        [
-            "replace the masquerade: chain postrouting differs",
-            "replace the invalid packet filter: chain postrouting differs"
-        ]
+        ["rules for packets: rewrite invalid/postrouting, masquerade/postrouting"]
     );
     let other: BridgeName = "other".parse().unwrap();
     assert_eq!(
         plan_policy(&other, &desired_state(), &actual).len(),
-        4,
+        2,
         "the port rules name the bridge's uplinks"
     );
     // The same range, written with host bits set.

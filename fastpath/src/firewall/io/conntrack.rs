@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use nix::ifaddrs::getifaddrs;
-use weft_nftables::{Conntrack, Flow, TableChange};
+use weft_nftables::{Conntrack, Flow};
 
 use super::diagnosis::ip_of;
 use super::legacy;
@@ -29,7 +29,7 @@ pub struct ConntrackCleaner {
     /// The VIP state at the last cleanup, or `None` before the first one. The first cleanup keeps
     /// the conntrack entries that the router's previous run left for VIPs.
     settled_vips: Option<DesiredVips>,
-    /// Whether the nftables table for published ports has had additions since the last cleanup.
+    /// Whether the rules for published ports have changed since the last cleanup.
     rewritten: bool,
     /// Whether network policies have enabled conntrack since the last cleanup.
     began_tracking: bool,
@@ -67,15 +67,10 @@ impl ConntrackCleaner {
             .is_some_and(|kernel| kernel.others_translate(own_table).unwrap_or(true))
     }
 
-    /// Records additions to the nftables table for published ports. NAT rules see only the first
-    /// packet of a flow, so an older conntrack entry would keep bypassing a new rule.
-    pub(super) fn table_changed(&mut self, changes: &[TableChange]) {
-        self.rewritten |= changes.iter().any(|change| {
-            !matches!(
-                change,
-                TableChange::Remove { .. } | TableChange::Delete { .. }
-            )
-        });
+    /// Records a change to the rules for published ports. NAT rules see only the first packet of a
+    /// flow, so an older conntrack entry would keep bypassing a new rule.
+    pub(super) fn host_ports_changed(&mut self) {
+        self.rewritten = true;
     }
 
     /// Records that network policies have enabled conntrack, so that the next cleanup deletes all

@@ -1,7 +1,6 @@
 //! The reference page about the packet path, from [`weft_fastpath::pipeline`].
 
 use weft_fastpath::BridgeName;
-use weft_fastpath::names::table_name;
 use weft_fastpath::pipeline::{
     ANNOUNCER_LABELS, BASE_CHAINS, BaseChain, LABELS, MARKS, NATIVE_PRIORITY, ROUTING_RULES,
     VERDICT_MARKS,
@@ -19,11 +18,11 @@ the bridge `weft`.
 
 ## nftables
 
-The base chains, in the order in which a packet meets them. The kernel runs all `nat` chains of a
-hook together, at priority -100 or 100.
+The base chains and the stages to which they jump, in the order in which a packet meets them. The
+kernel runs all `nat` chains of a hook together, at priority -100 or 100.
 
-| Table | Hook | Type | Priority | What it does |
-|---|---|---|--:|---|
+| Table | Hook | Type | Priority | Stage | What it does |
+|---|---|---|--:|---|---|
 {chains}
 Native routing adds two `netdev` chains with priority {NATIVE_PRIORITY}: ingress on the NIC, and \
 egress on the VXLAN
@@ -61,17 +60,18 @@ program has set one.
 }
 
 fn chain(chain: &BaseChain) -> String {
-    let BaseChain {
-        family,
-        table,
-        hook,
-        kind,
-        priority,
-        summary,
-    } = chain;
-    let table = table_name(table, &BridgeName::default());
-    let hook = format!("{hook:?}").to_lowercase();
-    format!("| `{family} {table}` | {hook} | {kind} | {priority} | {summary} |\n")
+    let table = chain.table.id(&BridgeName::default());
+    let hook = format!("{:?}", chain.hook).to_lowercase();
+    let mut base = format!(
+        "| `{} {}` | {hook} | {} | {} |",
+        table.family, table.name, chain.kind, chain.priority
+    );
+    let mut rows = Vec::new();
+    for stage in chain.stages {
+        rows.push(format!("{base} `{}` | {} |\n", stage.name, stage.summary));
+        "| | | | |".clone_into(&mut base);
+    }
+    rows.concat()
 }
 
 fn rows<T>(numbers: &[(T, &str)], show: fn(&T) -> String) -> String {

@@ -5,7 +5,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use weft_fastpath::{BridgeName, Enforcement, HostRules};
+use weft_fastpath::BridgeName;
+use weft_fastpath::names::is_table_of;
+use weft_fastpath::pipeline::TABLES;
 use weft_tests::host::{attach_each, mesh};
 use weft_tests::kernel::nft;
 use weft_tests::{Fabric, Host, deadline, scenario};
@@ -38,27 +40,22 @@ fn apply_policy(fabric: &Fabric, host: &Host) -> Result<()> {
 }
 
 #[test]
-fn tables_keep_their_golden_names() -> Result<()> {
+fn the_tables_of_every_version_are_recognised() -> Result<()> {
     let bridge = BridgeName::default();
-    let rules = HostRules::default();
-    let enforcement = Enforcement::default();
-    let tables = weft_fastpath::tables(&bridge, None, &rules, &enforcement, None);
-    let names: Vec<_> = tables
-        .iter()
-        .map(|table| format!("{} {}", table.id.family, table.id.name))
-        .collect();
-    for golden in super::lines("kernel", "tables.txt")? {
-        ensure!(names.contains(&golden), "{golden} is not among {names:#?}");
-    }
-    for table in &tables {
-        ensure!(
-            weft_fastpath::names::is_table_of(&table.id.name, &bridge),
-            "{} would outlive a rollback",
-            table.id
-        );
+    let ids = TABLES.map(|table| table.id(&bridge));
+    let names = ids.map(|id| format!("{} {}", id.family, id.name));
+    for table in super::lines("kernel", "tables.txt")?.iter().chain(&names) {
+        let name = table.rsplit(' ').next().unwrap_or_default();
+        ensure!(is_table_of(name, &bridge), "{table} would stay for ever");
     }
     Ok(())
 }
+
+/// Where the objects that `host.txt` names in the tables of 0.1 are in the ruleset.
+const MOVED: [(&str, &str); 2] = [
+    ("weftpermit-weft ", "weft_latch-weft permit/"),
+    ("weftpolicy-weft", "weft_latch-weft"),
+];
 
 /// In `host.txt`, a line that starts with `$` is a command. Its output must contain each of the
 /// lines that follow.
@@ -88,6 +85,9 @@ fn a_host_has_the_golden_names_and_marks() -> Result<()> {
         for line in super::lines("kernel", "host.txt")? {
             if let Some(next) = line.strip_prefix("$ ") {
                 next.clone_into(&mut command);
+                for (old, new) in MOVED {
+                    command = command.replace(old, new);
+                }
                 continue;
             }
             let has_line =
@@ -182,7 +182,7 @@ fn the_nftables_objects_of_a_later_version_are_removed_and_foreign_ones_stay() -
         apply_policy(fabric, host)?;
         let tables = sorted_tables(host)?;
         ensure!(
-            tables.contains(&"table inet weftpolicy-weft".to_owned()),
+            tables.contains(&"table inet weft_latch-weft".to_owned()),
             "{tables:#?}"
         );
 

@@ -2,7 +2,7 @@
 
 use weft_api::{Problem, Severity};
 use weft_fastpath::{
-    Component, EntryChanges, Error, Fastpath, Fdb, Problems, Underlay, UplinkPort, leak_table,
+    Component, EntryChanges, Error, Fastpath, Fdb, Latch, Problems, Underlay, UplinkPort, leak_part,
 };
 
 use super::{entries, latch, routing, tables};
@@ -44,7 +44,7 @@ pub async fn apply_first(
 ///    before its link.
 /// 4. Interfaces, addresses and FDB entries.
 /// 5. New permits, once the rules are written and the bridge passes packets to them. Then the
-///    latch, which vouches for all tables.
+///    latch's tc filters.
 /// 6. Native routing, which needs the interfaces.
 /// 7. Host prerequisites: other firewalls, addresses, routes and sysctls.
 ///
@@ -61,7 +61,10 @@ pub(super) async fn apply(
         write_vips(fastpath, desired, status).await;
     }
 
-    let wrote_tables = write_tables(fastpath, desired, changed, status).await;
+    let latch = latch::desired(desired);
+    let lacks_filters =
+        latch::remove_filters(fastpath, desired, &latch, changed, &mut status.problems).await;
+    let wrote_tables = write_tables(fastpath, desired, &latch, changed, status).await;
     // Without its source filter, the VXLAN device would accept frames from any sender.
     let is_unguarded =
         wrote_tables && status.has_vxlan && status.problems.of(Component::SourceFilter).is_some();
@@ -98,14 +101,9 @@ pub(super) async fn apply(
         }
     }
 
-    latch::keep(
-        fastpath,
-        desired,
-        changed,
-        wrote_tables,
-        &mut status.problems,
-    )
-    .await;
+    if lacks_filters {
+        latch::add_filters(fastpath, desired, &latch, &mut status.problems).await;
+    }
     routing::keep_guard(fastpath, desired, changed, &mut status.problems).await;
     correct_arp_caches(fastpath, desired, changed).await;
     discover_interfaces(fastpath, desired, changed, status).await;
@@ -122,10 +120,11 @@ pub(super) async fn apply(
 async fn write_tables(
     fastpath: &mut Fastpath,
     desired: &DesiredKernel,
+    latch: &Latch,
     changed: &Changed,
     status: &mut KernelStatus,
 ) -> bool {
-    let mut writes_all = changed.tables || changed.links;
+    let mut writes_all = changed.tables || changed.links || fastpath.firewall.is_due(latch);
     if changed.settings {
         // The per-container limits change when conntrack occupancy crosses a threshold.
         if fastpath.firewall.update_conntrack_limits() {
@@ -139,8 +138,8 @@ async fn write_tables(
     // checks that.
     writes_all |= changed.backends && status.problems.of(Component::Policies).is_some();
     if changed.leaks && !writes_all {
-        let table = leak_table(fastpath.bridge(), &desired.local.rules.leaks);
-        writes_all = fastpath.firewall.converge(&table).is_err();
+        let part = leak_part(&desired.local.rules.leaks);
+        writes_all = fastpath.firewall.converge(&[part]).is_err();
     }
 
     if !writes_all {
@@ -156,7 +155,7 @@ async fn write_tables(
             return false;
         }
     }
-    tables::write(fastpath, desired, &mut status.problems);
+    tables::write(fastpath, desired, latch, &mut status.problems);
     true
 }
 

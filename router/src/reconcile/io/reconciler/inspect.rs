@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use weft_api::{ApiError, Code, Command, Diagnosis, Finding, Problem, Remedy, Response};
-use weft_fastpath::{Error, Fastpath, Support};
+use weft_fastpath::{Error, Fastpath, Grant, Support};
 
 use crate::reconcile::io::host::{self, Listening};
 use crate::reconcile::{DesiredKernel, Inspection};
@@ -41,10 +41,11 @@ pub(super) async fn answer(
 async fn plan(fastpath: &Fastpath, desired: &DesiredKernel) -> Result<Vec<String>, Error> {
     let mut lines = Vec::new();
     let firewall = &fastpath.firewall;
-    for table in desired.tables(&desired.filter(), firewall.conntrack_limits()) {
-        lines.extend(firewall.plan(&table)?.iter().map(ToString::to_string));
-    }
-    for table in firewall.unknown_tables()? {
+    let filter = desired.filter();
+    let latch = super::latch::desired(desired);
+    let parts = desired.ruleset(&filter, &latch).parts(Grant::All);
+    lines.extend(firewall.plan(&parts)?.iter().map(ToString::to_string));
+    for table in firewall.unknown_tables(&desired.local.enforcement)? {
         lines.push(format!("delete the {table}"));
     }
     // `true` assumes the source filter, which a resync writes before the VXLAN device.

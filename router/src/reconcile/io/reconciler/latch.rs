@@ -3,44 +3,62 @@
 use tokio::time::Instant;
 use weft_fastpath::{
     Component, ContainerLink, Error, Fastpath, Filters, Latch, PortId, Problems,
-    sees_bridged_packets,
+    check_bridge_netfilter, sees_bridged_packets,
 };
 
 use crate::reconcile::{Changed, DesiredKernel};
 
-/// Opens the latch, and keeps its tc filters. Call it after all other tables have been written.
-pub(super) async fn keep(
-    fastpath: &mut Fastpath,
-    desired: &DesiredKernel,
-    changed: &Changed,
-    wrote_tables: bool,
-    problems: &mut Problems,
-) {
+/// Returns the latch that this host needs.
+pub(super) fn desired(desired: &DesiredKernel) -> Latch {
     let host = &desired.local;
-    // The previous run's latch stays with its policies.
-    if host.enforcement.is_inherited() {
-        return;
+    if !host.enforcement.is_empty() {
+        // This loads the module, on which the latch depends. `tables::write` reports a failure.
+        let _ = check_bridge_netfilter();
     }
     let netfilter = sees_bridged_packets(host.links.needs_netfilter());
-    let latch = Latch::new(host.links.mac, netfilter, &host.rules, &host.enforcement);
-    let now = Instant::now().into_std();
-    let Fastpath {
-        firewall, filters, ..
-    } = fastpath;
-    filters.end_waits(now).await;
-    let compares = changed.links || filters.is_due(&latch);
-    if !compares && !wrote_tables {
-        return;
-    }
+    Latch::new(host.links.mac, netfilter, &host.rules, &host.enforcement)
+}
 
-    // A filter must never be there without the rules that mark its frames.
-    if compares && let Err(error) = filters.remove_obsolete(&latch, &host.links).await {
-        return report(vec![error], problems);
+/// Removes the tc filters that the latch does not have. Call it before the tables are written,
+/// because a filter must never be there without the rules that mark its frames. Returns whether
+/// [`add_filters`] is due.
+pub(super) async fn remove_filters(
+    fastpath: &mut Fastpath,
+    desired: &DesiredKernel,
+    latch: &Latch,
+    changed: &Changed,
+    problems: &mut Problems,
+) -> bool {
+    let host = &desired.local;
+    // The previous run's filters stay with its policies.
+    if host.enforcement.is_inherited() {
+        return false;
     }
-    match firewall.open_latch(&latch) {
-        Ok(true) if compares => report(filters.add_missing(&latch, &host.links).await, problems),
-        Ok(_) => {}
-        Err(error) => problems.set(Component::Latch, [error]),
+    let filters = &mut fastpath.filters;
+    filters.end_waits(Instant::now().into_std()).await;
+    if !changed.links && !filters.is_due(latch) {
+        return false;
+    }
+    if let Err(error) = filters.remove_obsolete(latch, &host.links).await {
+        report(vec![error], problems);
+        return false;
+    }
+    true
+}
+
+/// Adds the missing tc filters, if the tables mark their frames.
+pub(super) async fn add_filters(
+    fastpath: &mut Fastpath,
+    desired: &DesiredKernel,
+    latch: &Latch,
+    problems: &mut Problems,
+) {
+    if fastpath.firewall.has_latch() && problems.of(Component::Latch).is_none() {
+        let errors = fastpath
+            .filters
+            .add_missing(latch, &desired.local.links)
+            .await;
+        report(errors, problems);
     }
 }
 

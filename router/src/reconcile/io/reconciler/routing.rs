@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use weft_fastpath::{Component, Error, Fastpath, Firewall, Needs, Problems, routing_tables};
+use weft_fastpath::{Component, Fastpath, Needs, Problems, routing_parts};
 
-use crate::reconcile::{Changed, DesiredHost, DesiredKernel, KernelStatus};
+use crate::reconcile::{Changed, DesiredKernel, KernelStatus};
 
 /// Whether the host's routing, or what Weft needs of it, may have changed.
 fn is_due(changed: &Changed) -> bool {
@@ -76,17 +76,11 @@ pub(super) async fn keep_forwarding(
         .plan_forwarding(needs, &mut firewall.routing)
         .await;
     if has_changed {
-        let result = write_routing_tables(firewall, &desired.local);
+        let host = &desired.local;
+        let result = firewall.converge(&routing_parts(&host.links.bridge, &host.rules));
         problems.set(Component::SubnetRules, result.err());
     }
     if problems.of(Component::SubnetRules).is_none() {
         prerequisites.enable_forwarding(&firewall.routing).await;
     }
-}
-
-fn write_routing_tables(firewall: &mut Firewall, host: &DesiredHost) -> Result<(), Error> {
-    for table in routing_tables(&host.links.bridge, &host.rules) {
-        firewall.converge(&table)?;
-    }
-    firewall.protect(&host.enforcement)
 }
