@@ -237,6 +237,39 @@ fn the_first_datagram_to_a_service_arrives_and_another_programs_port_works() -> 
 }
 
 #[test]
+fn a_reset_of_the_hosts_firewall_reaches_a_container() -> Result<()> {
+    const REJECT: &str = "table inet own { chain forward { type filter hook forward priority 0
+        tcp dport 25 reject with tcp reset
+    }; }\n";
+    scenario(|fabric| {
+        let mut host = fabric.host("host1")?;
+        host.launch(&["--ipv6-prefix", "fd00:32::/96"])?;
+        host.wait_ready()?;
+        let [_web, client, server] =
+            ["web", "client", "server"].map(|name| attach(fabric, &host, name));
+        let (client, server) = (client?, server?);
+        let _listener = server
+            .netns()
+            .run(|| Ok(std::net::TcpListener::bind("[::]:25")?))?;
+        apply(fabric, &host, JAIL)?;
+        nft(host.netns(), REJECT)?;
+        for address in super::inbound::both(server.address()) {
+            wait_reaches(client.netns(), address, SOON)?;
+            let to = (address, 25).into();
+            let result = client
+                .netns()
+                .run(|| Ok(std::net::TcpStream::connect_timeout(&to, SOON)))?;
+            let kind = result.err().map(|error| error.kind());
+            ensure!(
+                kind == Some(std::io::ErrorKind::ConnectionRefused),
+                "{to}: {kind:?}"
+            );
+        }
+        Ok(())
+    })
+}
+
+#[test]
 fn status_names_a_port_that_cannot_have_the_filters() -> Result<()> {
     scenario(|fabric| {
         let mut host = fabric.host("host1")?;

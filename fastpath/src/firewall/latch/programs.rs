@@ -2,6 +2,7 @@
 
 use libc::sock_filter;
 use weft_nftables::ether_type::{IPV4, IPV6};
+use weft_nftables::protocol::TCP;
 
 use crate::MacAddr;
 use crate::io::bpf::{ANY_OF, BYTE_AT, EQUAL, RETURN, SHORT_AT, WORD_AT, step};
@@ -19,6 +20,11 @@ const DESTINATION_MAC: u32 = 0;
 const SOURCE_MAC: u32 = 6;
 const FRAGMENT_FIELD: u32 = 14 + 6;
 const NEXT_HEADER: u32 = 14 + 6;
+const PROTOCOL: u32 = 14 + 9;
+/// Those of the TCP flags in a packet without IP options or extension headers.
+const TCP_FLAGS4: u32 = 14 + 20 + 13;
+const TCP_FLAGS6: u32 = 14 + 40 + 13;
+const RST: u32 = 4;
 
 /// The flag for more fragments, and the fragment offset.
 pub(super) const FRAGMENT_BITS: u16 = 0x3fff;
@@ -27,6 +33,7 @@ pub(super) const FRAGMENT_BITS: u16 = 0x3fff;
 pub(super) const EXTENSION_HEADERS: [u8; 5] = [44, 0, 43, 51, 60];
 /// The bit of a multicast MAC address.
 const GROUP_BIT: u32 = 1;
+const VXLAN_PREFIX: u32 = u16::from_be_bytes(MacAddr::VXLAN_PREFIX) as u32;
 
 /// The marks by which kube-proxy and the CNI plugin `portmap` have a packet masqueraded.
 const MASQUERADE_BITS: u32 = 0x4000 | 0x2000;
@@ -43,12 +50,37 @@ const NO_MATCH: sock_filter = step(RETURN, 0, 0, 0);
 pub(crate) const ARRIVING: &[sock_filter] =
     &[step(WORD_AT, 0, 0, MARK), step(EQUAL, 0, 1, 0), DROP, PASS];
 
-/// Drops the outgoing frames that the latch has not marked. It spares what the router and the
+/// Drops the frames for a port that the latch has not marked. It spares what the router and the
 /// bridge send past nftables: ARP, multicast announcements and queries, and probes.
-pub(crate) const LEAVING: &[sock_filter] = LEAVING_BRIDGE.split_at(4).1;
+///
+/// It also spares the TCP resets of this host: with `br_netfilter`, a firewall's `reject` sends
+/// them straight to the port. One that the host only routes must pass [`LEAVING_BRIDGE`] first.
+pub(crate) const LEAVING: &[sock_filter] = &[
+    step(WORD_AT, 0, 0, MARK),
+    step(ANY_OF, 17, 0, MARK_JUDGED),
+    step(WORD_AT, 0, 0, PACKET_TYPE),
+    step(EQUAL, 0, 16, HOST),
+    step(BYTE_AT, 0, 0, DESTINATION_MAC),
+    step(ANY_OF, 13, 0, GROUP_BIT),
+    step(SHORT_AT, 0, 0, SOURCE_MAC),
+    step(EQUAL, 11, 0, VXLAN_PREFIX),
+    step(WORD_AT, 0, 0, ETHER_TYPE),
+    step(EQUAL, 0, 4, IPV4 as u32),
+    step(BYTE_AT, 0, 0, PROTOCOL),
+    step(EQUAL, 0, 8, TCP as u32),
+    step(BYTE_AT, 0, 0, TCP_FLAGS4),
+    step(ANY_OF, 5, 6, RST),
+    step(EQUAL, 0, 4, IPV6 as u32),
+    step(BYTE_AT, 0, 0, NEXT_HEADER),
+    step(EQUAL, 0, 3, TCP as u32),
+    step(BYTE_AT, 0, 0, TCP_FLAGS6),
+    step(ANY_OF, 0, 1, RST),
+    PASS,
+    DROP,
+];
 
-/// The same for the bridge itself. It also passes the marks that a frame from one of its ports has
-/// after DNAT.
+/// The same for the bridge itself, without the resets. It also passes the marks that a frame from
+/// one of its ports has after DNAT.
 pub(crate) const LEAVING_BRIDGE: &[sock_filter] = &[
     step(WORD_AT, 0, 0, MARK),
     step(EQUAL, 13, 0, MARK_ARRIVED),
@@ -61,12 +93,7 @@ pub(crate) const LEAVING_BRIDGE: &[sock_filter] = &[
     step(BYTE_AT, 0, 0, DESTINATION_MAC),
     step(ANY_OF, 5, 0, GROUP_BIT),
     step(SHORT_AT, 0, 0, SOURCE_MAC),
-    step(
-        EQUAL,
-        3,
-        0,
-        u16::from_be_bytes(MacAddr::VXLAN_PREFIX) as u32,
-    ),
+    step(EQUAL, 3, 0, VXLAN_PREFIX),
     step(WORD_AT, 0, 0, ETHER_TYPE),
     step(EQUAL, 2, 0, IPV4 as u32),
     step(EQUAL, 1, 0, IPV6 as u32),
