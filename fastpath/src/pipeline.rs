@@ -218,6 +218,8 @@ base_chains! {
     PACKETS "filter-postrouting" = Postrouting filter 0 {
         FILTER_POSTROUTING = "boundary/postrouting",
             "With a secret, keeps sent and routed VXLAN on the interfaces with a trusted address";
+        RANGE_BY_NIC = "boundary/sent",
+            "Notes the addresses in the range that the host's own routes lead to by a NIC";
         GATEWAY_PERMITS_OUT = "permit/postrouting",
             "Permits, by address on Docker's gateway bridge";
         INVALID = "invalid/postrouting", "Drops invalid packets, which NAT cannot translate";

@@ -219,6 +219,20 @@ fn a_server_of_the_host_takes_no_machine_for_a_container() -> Result<()> {
         let via = site.lan.address();
         host.netns()
             .ip(&format!("route add 10.47.200.0/24 via {via}"))?;
-        site.delivers("10.47.200.9".parse()?, (own[0], PORT).into(), &server)
+        site.delivers("10.47.200.9".parse()?, (own[0], PORT).into(), &server)?;
+
+        // Or only some of the host's traffic, by a rule. That admits the addresses that it is for.
+        let remote = "10.47.201.9".parse()?;
+        site.lan.netns().ip("addr add 10.47.201.9/32 dev lo")?;
+        shell(
+            host,
+            &format!(
+                "ip route add default via {via} table 50; ip rule add pref 9 dport 9 table 50"
+            ),
+        )?;
+        site.drops(remote, (own[0], PORT).into(), &server, SPOOFED)?;
+        let client = host.netns().run(|| Ok(UdpSocket::bind((own[0], 0))?))?;
+        client.send_to(b"?", (remote, 9))?;
+        site.delivers(remote, (own[0], PORT).into(), &server)
     })
 }

@@ -48,18 +48,22 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use weft_nftables::field::Field;
-use weft_nftables::{Chain, CtDirection, IpVersion, Rule, Set, Table, state, status};
+use weft_nftables::field::{Field, IIFNAME, OIFNAME};
+use weft_nftables::{Chain, CtDirection, IpVersion, Key, Rule, Set, Table, state, status};
 use weft_problem::DropReason;
 
 use crate::drops::{Blame, DropExt as _};
 use crate::names::{BridgeName, GROUP};
-use crate::pipeline::{FROM_GUEST, MarkExt as _, marks_of, route_marks_of};
+use crate::pipeline::{self, FROM_GUEST, MarkExt as _, marks_of, route_marks_of};
 
 /// The name of the chain.
 pub(super) const CHAIN: &str = "inbound";
 const RANGE_SOURCE: &str = "range_source";
 const SECONDARY: &str = "secondary";
+const BY_NIC: &str = "by_nic";
+const SENT: &str = "sent";
+/// How long replies may follow the last packet, in seconds. TCP's keepalive takes two hours.
+const SENT_TIMEOUT: u64 = 3 * 60 * 60;
 
 /// What may enter the bridge from the host's other interfaces. The default admits nothing.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -160,6 +164,13 @@ impl Inbound {
                 .iifname_in(SECONDARY)
                 .return_(),
         ];
+        rules.extend(IpVersion::ALL.map(|ip| {
+            Rule::new("by a routing rule of the host")
+                .nfproto(ip)
+                .in_set([IIFNAME, ip.source()], &ip.name(SENT))
+                .return_()
+        }));
+        self.add_sent(table);
         let routed = self.routed.iter();
         rules.extend(routed.map(|subnet| {
             Rule::new("to a routed subnet")
@@ -186,6 +197,34 @@ impl Inbound {
                 .jump(RANGE_SOURCE)
         });
         dispatch.collect()
+    }
+
+    /// Adds the stage that notes where the host has sent a packet for the range by a NIC. A lookup
+    /// of the reverse path misses the routes that only a rule selects, as for the guests of a VPN.
+    /// Conntrack would know the replies too, but not every host has it on.
+    fn add_sent(&self, table: &mut Table) {
+        let dispatch = self.ranges.iter().map(|range| {
+            Rule::new("to the range, by another interface")
+                .oifgroup_not(GROUP)
+                .inet_daddr(*range)
+                .goto(BY_NIC)
+        });
+        pipeline::RANGE_BY_NIC.add_to(table, dispatch.collect());
+
+        let mut rules = vec![
+            Rule::new("to this host").oifname("lo").return_(),
+            Rule::new("not routed by this host").bridged().return_(),
+        ];
+        for (ip, key) in [
+            (IpVersion::V4, Key::InterfaceIpv4),
+            (IpVersion::V6, Key::InterfaceIpv6),
+        ] {
+            let set = ip.name(SENT);
+            let rule = Rule::new("its replies may come that way").nfproto(ip);
+            rules.push(rule.update(&set, [OIFNAME, ip.destination()]).build());
+            table.add_set(set, Set::dynamic(key, SENT_TIMEOUT, Set::GROWING));
+        }
+        table.add_chain(BY_NIC, Chain::regular(rules));
     }
 
     /// Returns the rules that accept the packets that a container or the administrator has asked
