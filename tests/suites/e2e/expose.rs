@@ -157,6 +157,30 @@ fn old_and_new_containers_reach_external_hosts_and_a_hidden_gateway_is_not_reall
 }
 
 #[test]
+fn a_hidden_host_that_gives_external_access_is_closed_at_every_address_of_its_bridge() -> Result<()>
+{
+    const SOON: Duration = Duration::from_secs(10);
+    scenario(|fabric| {
+        let mut host = fabric.host("host1")?;
+        host.launch(&[])?;
+        host.wait_ready()?;
+        let mut web = fabric.container("web")?;
+        host.attach_with(&mut web, &["--name", "web"])?;
+        // A VIP gives the host an address on the bridge, and its containers external access.
+        host.expect(&["publish", "10.99.0.50:80", "web:80"])?;
+        wait_reaches(web.netns(), host.address(), SOON)?;
+        let closed = [weft_api::DNS_ADDRESS, weft_fastpath::PROBE_ADDRESS];
+        for address in closed {
+            web.netns()
+                .ip(&format!("route replace {address} dev eth0"))?;
+            ensure!(!reaches(web.netns(), address)?, "at {address}");
+        }
+        host.expect(&["expose"])?;
+        wait_reaches(web.netns(), closed[0], SOON).map(drop)
+    })
+}
+
+#[test]
 fn containers_with_static_addresses_reach_external_hosts_too() -> Result<()> {
     scenario(|fabric| {
         let (mut host, outside) = (fabric.host("host1")?, fabric.host("outside")?);

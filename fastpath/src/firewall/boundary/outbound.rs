@@ -42,10 +42,10 @@
 //! As in `inbound`, a host without an address in the containers' network does not use conntrack.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
-use weft_nftables::field::{Field, ICMP_TYPE};
+use weft_nftables::field::{Field, ICMP_TYPE, TH_DPORT};
 use weft_nftables::protocol::{ICMPV6, IGMP, TCP, UDP};
 use weft_nftables::{Chain, IpVersion, Rule, RuleBuilder, Set, Table, state, status};
 use weft_problem::DropReason;
@@ -53,12 +53,15 @@ use weft_problem::DropReason;
 use super::Inbound;
 use crate::drops::{Blame, DropExt as _};
 use crate::pipeline::{self, FROM_OVERLAY, MARK_FROM_OVERLAY, MarkExt as _, marks_of};
+use crate::vxlan::PROBE_ADDRESS;
 
 const EXIT: &str = "exit";
 const HIDDEN: &str = "hidden";
 const VIPS: &str = "vips";
 const OTHERS: &str = "others";
 const DNS_PORT: u16 = 53;
+const LINK_LOCAL: IpNet =
+    IpNet::new_assert(IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0)), 10);
 /// The first and the last ICMPv6 type of MLD and neighbour discovery.
 const MLD_QUERY: u8 = 130;
 const MLD_REPORT_V2: u8 = 143;
@@ -106,6 +109,18 @@ impl Outbound {
                         .iifname(inbound.bridge.as_str())
                         .jump(HIDDEN),
                 );
+                // Ports that are published on all addresses of the host would answer there too.
+                for address in hidden.link_addresses() {
+                    origin.push(
+                        Rule::new(DropReason::NotExposed)
+                            .ct_state(state::NEW)
+                            .inet_daddr(address)
+                            .iifname(inbound.bridge.as_str())
+                            .ne(TH_DPORT, DNS_PORT)
+                            .fib_daddr_local()
+                            .drop_counted(Blame::Source),
+                    );
+                }
                 exit.push(
                     Rule::new("to a port forward that matches any address")
                         .ct_state(state::NEW)
@@ -223,6 +238,13 @@ impl Hidden {
         rules.any(|rule| &*rule.comment == DropReason::NotExposed.as_str())
     }
 
+    /// Returns the addresses that the bridge has outside the containers' networks.
+    fn link_addresses(&self) -> impl Iterator<Item = IpNet> {
+        let ipv4 = self.name_server.into_iter().chain([PROBE_ADDRESS]);
+        ipv4.map(|address| IpNet::V4(address.into()))
+            .chain([LINK_LOCAL])
+    }
+
     pub(super) fn sets(&self) -> impl Iterator<Item = (String, Set)> {
         let sets = [(VIPS, &self.vips), (OTHERS, &self.others)].into_iter();
         sets.flat_map(|(name, all)| {
@@ -298,9 +320,9 @@ impl Hidden {
             rules.push(closed().drop_counted(Blame::Source));
             return rules;
         }
-        // External access includes the addresses of the host's NICs, but not that of its bridge.
-        for range in &inbound.ranges {
-            rules.push(closed().inet_daddr(*range).drop_counted(Blame::Source));
+        // External access includes the addresses of the host's NICs, but not those of its bridge.
+        for network in inbound.ranges.iter().copied().chain(self.link_addresses()) {
+            rules.push(closed().inet_daddr(network).drop_counted(Blame::Source));
         }
         rules
     }
