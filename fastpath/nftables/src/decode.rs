@@ -437,8 +437,9 @@ fn masquerade(data: &[u8]) -> Option<Expression> {
     let ports = [NFTA_MASQ_REG_PROTO_MIN, NFTA_MASQ_REG_PROTO_MAX].map(|kind| number(data, kind));
     match (number(data, NFTA_MASQ_FLAGS)?, ports) {
         (NF_NAT_RANGE_PROTO_RANDOM_FULLY, [None, None]) => Some(Expression::Masquerade),
-        (RANDOM_IN_RANGE, [Some(NFT_REG_1), Some(NFT_REG_3)]) => {
-            Some(Expression::MasqueradeToPorts)
+        (flags @ (IN_RANGE | RANDOM_IN_RANGE), [Some(NFT_REG_1), Some(NFT_REG_3)]) => {
+            let is_random = flags == RANDOM_IN_RANGE;
+            Some(Expression::MasqueradeToPorts { is_random })
         }
         _ => None,
     }

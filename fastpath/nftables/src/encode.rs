@@ -509,8 +509,13 @@ fn expression(into: &mut Attributes<'_>, part: &Expression) {
                 data.number(NFTA_MASQ_FLAGS, NF_NAT_RANGE_PROTO_RANDOM_FULLY)
             });
         }
-        Expression::MasqueradeToPorts => named("masq", &|data| {
-            data.number(NFTA_MASQ_FLAGS, RANDOM_IN_RANGE);
+        Expression::MasqueradeToPorts { is_random } => named("masq", &|data| {
+            let flags = if *is_random {
+                RANDOM_IN_RANGE
+            } else {
+                IN_RANGE
+            };
+            data.number(NFTA_MASQ_FLAGS, flags);
             data.number(NFTA_MASQ_REG_PROTO_MIN, NFT_REG_1);
             data.number(NFTA_MASQ_REG_PROTO_MAX, NFT_REG_3);
         }),

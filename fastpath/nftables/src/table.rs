@@ -322,7 +322,10 @@ pub enum Expression {
     Masquerade,
     /// The same with a port between the one in the register and the one from the preceding
     /// [`Expression::Port`].
-    MasqueradeToPorts,
+    MasqueradeToPorts {
+        /// Whether each connection gets a random port. Otherwise those of one socket share theirs.
+        is_random: bool,
+    },
     /// Rewrites the destination to the address in the register (DNAT). No later chain can translate
     /// it again.
     Dnat {

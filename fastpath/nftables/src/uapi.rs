@@ -235,8 +235,9 @@ pub(crate) const NFT_PAYLOAD_NETWORK_HEADER: u32 = 1;
 pub(crate) const NFT_PAYLOAD_TRANSPORT_HEADER: u32 = 2;
 /// `linux/netfilter/nf_nat.h`.
 pub(crate) const NF_NAT_RANGE_PROTO_RANDOM_FULLY: u32 = 16;
-/// The same with `NF_NAT_RANGE_PROTO_SPECIFIED`, without which the kernel ignores a port range.
-pub(crate) const RANDOM_IN_RANGE: u32 = NF_NAT_RANGE_PROTO_RANDOM_FULLY | 2;
+/// `NF_NAT_RANGE_PROTO_SPECIFIED`, without which the kernel ignores a port range.
+pub(crate) const IN_RANGE: u32 = 2;
+pub(crate) const RANDOM_IN_RANGE: u32 = NF_NAT_RANGE_PROTO_RANDOM_FULLY | IN_RANGE;
 pub(crate) const NF_DROP: u32 = 0;
 pub(crate) const NF_ACCEPT: u32 = 1;
 /// The verdict codes -3, -4 and -5, which are unsigned on the wire.

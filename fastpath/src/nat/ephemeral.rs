@@ -2,6 +2,9 @@
 //!
 //! By itself, the kernel would choose from 1024 up. But a stateless firewall admits replies only to
 //! the ports that the host's own programs use: `net.ipv4.ip_local_port_range`, also for IPv6.
+//!
+//! Ports are random, but a UDP socket keeps one for all its peers (RFC 4787, REQ-1), without which
+//! no hole can be punched. A DNS query still gets its own, which makes answers hard to forge.
 
 use weft_nftables::field::TH_SPORT;
 use weft_nftables::protocol::{TCP, UDP};
@@ -9,6 +12,7 @@ use weft_nftables::{Rule, RuleBuilder};
 
 /// The kernel replaces a lower source port with another privileged one, which NFS servers demand.
 const FIRST_UNPRIVILEGED: u16 = 1024;
+const DNS_PORT: u16 = 53;
 
 /// The host's range of ephemeral ports. The default is that of Linux.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,13 +41,20 @@ impl EphemeralPorts {
     }
 
     /// Returns the rules that masquerade what `rule` matches.
-    pub(crate) fn masquerade(self, rule: RuleBuilder) -> [Rule; 3] {
-        let [tcp, udp] = [TCP, UDP].map(|protocol| {
+    pub(crate) fn masquerade(self, rule: RuleBuilder) -> [Rule; 4] {
+        let Self { first, last } = self;
+        let of = |protocol| {
             rule.clone()
                 .l4proto(protocol)
                 .ge(TH_SPORT, FIRST_UNPRIVILEGED)
-                .masquerade_to_ports(self.first, self.last)
-        });
-        [tcp, udp, rule.masquerade()]
+        };
+        [
+            of(TCP).masquerade_to_ports(first, last, true),
+            of(UDP)
+                .dport(DNS_PORT)
+                .masquerade_to_ports(first, last, true),
+            of(UDP).masquerade_to_ports(first, last, false),
+            rule.masquerade(),
+        ]
     }
 }

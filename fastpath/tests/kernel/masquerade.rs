@@ -214,7 +214,7 @@ fn nft_lists_the_masquerade_and_external_changes_are_reverted() {
         "type nat hook postrouting priority srcnat; policy accept;",
         "ip saddr 10.32.0.0/12 ip daddr != 10.32.0.0/12 ip daddr != 224.0.0.0/4 oifname != \
          \"weft\" masquerade fully-random comment \"containers to external networks\"",
-        "udp sport >= 1024 masquerade to :32768-60999 fully-random",
+        "tcp sport >= 1024 masquerade to :32768-60999 fully-random",
         "ip saddr != 10.32.0.0/12 ip daddr 10.32.0.0/12 oifname \"weft\" fib saddr type local \
          masquerade fully-random comment \"this host to containers\"",
     ] {

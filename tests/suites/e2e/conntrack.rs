@@ -59,6 +59,28 @@ fn masquerade_takes_the_ephemeral_ports_of_the_host() -> Result<()> {
         }
         ensure!(seen_from(700)? < 1024, "NFS needs a privileged port");
 
+        // One socket keeps one port for all its peers, except for DNS servers.
+        let mut of_queries = std::collections::BTreeSet::new();
+        let dns = lan.netns().run(|| bind_udp([0, 0, 0, 0], 53))?;
+        for port in [41_641, 2100, 2101, 2102] {
+            let socket = udp(&client, port)?;
+            let seen_at = |server: &std::net::UdpSocket| -> Result<u16> {
+                server.set_read_timeout(Some(SOON))?;
+                socket.send_to(b"?", (lan.address(), server.local_addr()?.port()))?;
+                Ok(server.recv_from(&mut [0; 1])?.1.port())
+            };
+            let first = seen_at(&server)?;
+            for _ in 0..3 {
+                let peer = lan.netns().run(|| bind_udp([0, 0, 0, 0], 0))?;
+                ensure!(seen_at(&peer)? == first, "from port {port}");
+            }
+            of_queries.insert(seen_at(&dns)? == first);
+        }
+        ensure!(
+            of_queries.contains(&false),
+            "queries keep the socket's port"
+        );
+
         shell(
             &host,
             "sysctl -w net.ipv4.ip_local_port_range='20000 20999'",

@@ -143,12 +143,12 @@ impl RuleBuilder {
         self.push(Expression::Masquerade).build()
     }
 
-    /// `masquerade to :<first>-<last> fully-random`. `nft` can load it only after
+    /// `masquerade to :<first>-<last> [fully-random]`. `nft` can load it only after
     /// [`Self::l4proto`].
-    pub fn masquerade_to_ports(self, first: u16, last: u16) -> Rule {
+    pub fn masquerade_to_ports(self, first: u16, last: u16, is_random: bool) -> Rule {
         self.push(Expression::Value(first.into_bytes()))
             .push(Expression::Port(last))
-            .push(Expression::MasqueradeToPorts)
+            .push(Expression::MasqueradeToPorts { is_random })
             .build()
     }
 

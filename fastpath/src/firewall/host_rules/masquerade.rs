@@ -17,9 +17,9 @@
 //!
 //! Packets between containers keep their source address, also across hosts. So do packets that
 //! leave by the bridge for another network on it, and multicast, which needs no reply. Packets to
-//! this host do not traverse this hook. Source ports are fully random: sequential ones can be
-//! guessed, and when two CPUs pick the same port at once, the first packet of one connection is
-//! lost.
+//! this host do not traverse this hook. TCP source ports are fully random: sequential ones can
+//! be guessed, and when two CPUs pick the same port at once, the first packet of one connection
+//! is lost. `nat::ephemeral` says how UDP differs.
 //!
 //! The second rule is for a host process that connects to a service. Its source address is taken
 //! from another interface before kube-proxy DNATs the service to a container. The reply would
