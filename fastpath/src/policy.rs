@@ -9,48 +9,6 @@
 //! A container is *isolated* if a network policy selects it. It gets its *permit* once its
 //! policies, if any, are in place. Docker's private networks use the same tables (see `networks`).
 //!
-//! ```text
-//! # from the address of each isolated container to its egress chain
-//! map egress-4-to    { type ipv4_addr : verdict }
-//! map ingress-4-to   …                  # and its ingress chain, for packets from client to server
-//! map egress-4-back  …                  # the same for replies
-//! map ingress-4-back …                  # and four more maps for IPv6
-//!
-//! chain forward {
-//!   type filter hook forward priority 0; policy accept;
-//!   # our bridge, and others with isolated containers
-//!   iifname != @bridges oifname != @bridges accept
-//!   jump evaluate                       # on our bridge, once per allowed connection (see `marks`)
-//! }
-//! chain output {
-//!   type filter hook output priority 0; policy accept;
-//!   ct label 121 ct state new,established ct direction original jump ends-to  # to a VIP
-//!   meta mark <judged> accept           # a frame in VXLAN
-//!   fib saddr type local accept
-//!   ct state new,established ct direction original jump ends-to  # forwarded by IPVS
-//! }
-//! chain evaluate {
-//!   ip saddr . ip daddr @itself-4 jump hairpin  # see `hairpin`
-//!   icmpv6 type 135-136 ip6 hoplimit 255 … accept  # neighbour discovery (see `icmp`)
-//!   icmp ct state related goto error-4  # ICMP errors (see `icmp`)
-//!   ct label 127 goto midstream         # the initiator is unknown (see `midstream`)
-//!   ct direction reply goto ends-back
-//!   goto ends-to
-//! }
-//! chain ends-to {
-//!   ip saddr vmap @egress-4-to
-//!   ip daddr vmap @ingress-4-to
-//! }
-//! chain ends-back {
-//!   ip daddr vmap @egress-4-back
-//!   ip saddr vmap @ingress-4-back
-//! }
-//! chain deny-ingress-4-to {             # every rule that denies a connection continues here
-//!   …                                   # records the connection (see `denied`)
-//!   drop
-//! }
-//! ```
-//!
 //! **Every connection is re-evaluated** after each change, even if it is established. So a new
 //! policy terminates the connections that it forbids, without a conntrack flush. A reply gets the
 //! same verdict as a packet from the client: may this client connect to this server? The two map

@@ -1,22 +1,8 @@
 //! Per-source limits on the conntrack table, which the host shares with all its containers.
 //!
 //! The limits apply only above 50 % occupancy. Then each address behind the bridge, local or
-//! remote, may use only a fraction of the remaining entries. With the usual 262,144 entries:
-//!
-//! ```text
-//! table inet weftlimits-<bridge> {
-//!   chain prerouting {
-//!     type filter hook prerouting priority -190; policy accept;
-//!     ct status & confirmed == 0 iifname <bridge> goto per_source
-//!     # our containers on other bridges
-//!     ct status & confirmed == 0 ip saddr @others4 goto per_source
-//!   }
-//!   chain per_source {                                                     # and the same for IPv6
-//!     update @rate4 { ip saddr limit rate over 546/second burst 8192 packets } counter drop
-//!     add @open4 { ip saddr ct count over 8192 } counter drop
-//!   }
-//! }
-//! ```
+//! remote, may use only a fraction of the remaining entries. Of the usual 262,144 entries, that is
+//! 8,192 open connections, and 546 new ones a second.
 //!
 //! Only the first packet of a connection can be dropped, so a dropped connection takes no entry.
 //! The rate is limited as well, because `ct count` ignores closed connections, whose entries remain

@@ -5,24 +5,6 @@
 //! host's own TCP, whose reset ends the connection. One from a container leaves the host with the
 //! container's address.
 //!
-//! Below, `<egress>` is the packet mark of any egress VIP (see `vip::egress`), and `<ours>` is the
-//! link group of Weft's interfaces.
-//!
-//! ```text
-//! table inet weftinvalid-<bridge> {                              (the rules for IPv6 are left out)
-//!   chain postrouting {
-//!     ct state != invalid accept
-//!     tcp flags == rst fib saddr type local counter drop
-//!     tcp flags == rst oifgroup <ours> ip saddr <routed subnet> iifgroup != <ours> counter drop
-//!     meta mark <egress> iifgroup != <ours> counter drop
-//!     oifgroup <ours> accept
-//!     meta mark <egress> counter drop
-//!     ip daddr <routed subnet> accept
-//!     iifgroup <ours> ip saddr <masqueraded range> counter drop
-//!   }
-//! }
-//! ```
-//!
 //! An invalid packet has no conntrack entry that shows whose it is, and a host with asymmetric
 //! routes or direct server return depends on such packets. So the host still receives all of them,
 //! and only its reset is dropped, which is invalid too. Resets that refuse or abort a connection

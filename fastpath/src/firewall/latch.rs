@@ -7,26 +7,6 @@
 //! The bridge itself always has the filters, because rules always restrict what passes between the
 //! overlay and the host. Its ports have them only if a rule restricts what containers receive.
 //!
-//! ```text
-//! table bridge weft_latch-<bridge> {
-//!   chain prerouting  { ether daddr <bridge> meta mark & <judged> vmap @arrive }   # br_netfilter
-//!   chain input       { iifname <our ports> goto upward }     # also all unicast, ARP and ICMPv6
-//!   chain upward      { meta mark & <judged> vmap @arrive; drop }
-//!   chain arrive      { meta mark 0 meta mark set <arrived>; accept }
-//!   chain postrouting { oifname <our ports> meta mark & <judged> vmap @leave }     # for ports
-//!   chain leave       { meta mark set meta mark | <judged> accept }
-//! }
-//! table inet weft_latch-<bridge> {
-//!   chain prerouting  { meta mark <arrived> meta mark set 0 }                        # without it
-//!   chain input       { meta mark <arrived> goto confirm }                         # for ports
-//!   chain postrouting {
-//!     oifname <bridge> meta mark & <judged> vmap @leave
-//!     meta mark <arrived> goto confirm
-//!   }
-//!   chain confirm     { meta mark & <judged> vmap @unmark; drop }
-//! }
-//! ```
-//!
 //! **A flush is not atomic.** The kernel first empties all maps at once, which lifts the policies.
 //! It then unhooks the chains one by one, the oldest table first. So the marks are set through
 //! maps, each of which jumps to the chain of its name, and a chain whose map is empty drops.

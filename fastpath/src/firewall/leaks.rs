@@ -2,21 +2,6 @@
 //!
 //! Any machine on the LAN can supply such a route, by DHCP or a router advertisement
 //! (CVE-2024-3661). A route into an unused part of the IPv4 range keeps working.
-//!
-//! ```text
-//! table inet weftleaks-<bridge> {
-//!   chain postrouting {
-//!     ip daddr <range> oifgroup != <ours> goto leaving           # and the same for IPv6
-//!   }
-//!   chain leaving {
-//!     oifname lo accept
-//!     oifname @vrfs accept                                       # only on a host with a VRF
-//!     iif 0 meta oifkind bridge fib saddr type != local accept   # bridged, with `br_netfilter`
-//!     ip daddr & 255.255.255.0 != @blocks ip daddr != @addresses accept
-//!     counter drop
-//!   }
-//! }
-//! ```
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,31 +1,5 @@
-//! The NAT table for published and reserved ports. Only the first packet of a connection traverses
-//! its chains.
-//!
-//! ```text
-//! table inet weftports-<bridge> {                # the rules for IPv6 are left out
-//!   chain reserved-in {                          # prerouting, before all other NAT
-//!     # one rule for each port of the router
-//!     tcp dport 6783 fib daddr type local dnat ip to ip daddr
-//!   }
-//!   chain reserved-out { … }                     # output: the same, and mesh ports of other hosts
-//!   chain prerouting {
-//!     th dport != @ports accept
-//!     ip daddr 127.0.0.0/8 accept
-//!     iifgroup <ours> fib daddr type local ct label set 126
-//!     fib daddr type local goto published
-//!   }
-//!   chain output { th dport @ports fib daddr type local ct label set 126 goto published }
-//!   chain published {
-//!     ip6 daddr ::1 accept
-//!     dnat ip to meta l4proto . th dport . ip daddr map @one-address4
-//!     ip daddr 127.0.0.0/8 ip daddr != 127.0.0.1 accept
-//!     dnat ip to meta l4proto . th dport map @all-addresses4
-//!   }
-//!   chain postrouting { oifgroup <ours> ct label 126 masquerade fully-random }
-//! }
-//! ```
-//!
-//! `<ours>` is the link group of Weft's interfaces, and label 126 is `pipeline::HAIRPIN`.
+//! The NAT rules for published and reserved ports. Only the first packet of a connection traverses
+//! them.
 //!
 //! **Reserved ports** are translated to themselves. The kernel translates a connection only once,
 //! so the rules of `portmap`, Docker or kube-proxy never see it.

@@ -3,10 +3,6 @@
 //!
 //! Such an address is an *alias*. A packet that has it as its source but arrives on any other
 //! interface is spoofed, and would gain the access that policies give to the container.
-//!
-//! ```text
-//! chain forward { ip saddr @aliases-4 iifname . ip saddr != @alias-bridges-4 counter drop }
-//! ```
 
 use std::collections::BTreeMap;
 

@@ -1,20 +1,5 @@
 //! Records the connections that policies deny, so that the router can report them.
 //!
-//! ```text
-//! set denied-4 {
-//!   type inet_proto . inet_service . inet_service . ipv4_addr . ipv4_addr
-//!   flags dynamic,timeout
-//! }
-//! set deny-rate-4 { type ipv4_addr; flags dynamic,timeout }
-//!
-//! chain deny-ingress-4-to {  # every rule that denies a connection continues here
-//!   update @dropped-4 { ip daddr . meta mark counter }                            # see `drops`
-//!   update @deny-rate-4 { ip saddr limit rate over 10/second burst 20 packets } drop
-//!   update @denied-4 { meta l4proto . th sport . th dport . ip saddr . ip daddr }
-//!   drop
-//! }
-//! ```
-//!
 //! A denied connection stays in the set while its client keeps retrying, so it is reported only
 //! once. A flood of denied packets does not wake the router: each costs one lookup, and the
 //! per-client rate limit keeps the set from filling.

@@ -1,5 +1,4 @@
-//! The `bridge` table, which drops the frames of isolated containers that the `inet` table cannot
-//! evaluate.
+//! Drops the frames of isolated containers that the `inet` table cannot evaluate.
 //!
 //! The `inet` table sees only untagged IP. A VLAN-tagged frame bypasses it, and Linux accepts
 //! frames with VLAN ID 0. So an isolated container may send and receive only untagged IP and ARP.
@@ -7,34 +6,9 @@
 //! A broadcast or multicast packet reaches every container without carrying the container's
 //! address, so the `inet` table cannot evaluate it, and a reply would count as a new connection
 //! from the container. An isolated container therefore receives only IP packets that are addressed
-//! to it:
+//! to it.
 //!
 //! A container is *isolated* if a network policy selects it.
-//!
-//! ```text
-//! set ports { type ifname }                   # the host veths of containers with isolated ingress
-//! set senders { type ifname }                 # those of containers with isolated egress
-//! set own-4 { type ifname . ipv4_addr }       # their addresses
-//! set own-6 { type ifname . ipv6_addr }
-//!
-//! chain forward {
-//!   type filter hook forward priority -200; policy accept;
-//!   oifname "weft-*" ether type ip accept     # uplinks, to which half of all frames go
-//!   ether type ip  oifname . ip daddr @own-4 accept
-//!   ether type ip6 oifname . ip6 daddr @own-6 accept
-//!   # neighbour discovery (see `icmp`)
-//!   ether type ip6 icmpv6 type 135-136 ip6 hoplimit 255 … accept
-//!   ether type ip6 meta l4proto icmpv6 ip6 daddr ff02::/16 iifname @senders counter drop
-//!   ether type != ip ether type != ip6 ether type != arp iifname @senders counter drop
-//!   # also for `oifname @ports`
-//!   ether type arp @nh,368,8 >= 0 iifname @senders counter drop
-//!   oifname != @ports accept                  # or `goto networks` (see `networks`)
-//!   ether type ip6 meta l4proto icmpv6 ip6 daddr ff02::/16 counter drop
-//!   ether type ip  counter drop
-//!   ether type ip6 counter drop
-//!   ether type != ip ether type != ip6 ether type != arp counter drop
-//! }
-//! ```
 //!
 //! ARP must always pass, so it may not be longer than its padding requires.
 //!

@@ -1,19 +1,11 @@
-//! The `inet` table that closes Docker's gateway bridge to every address without a permit.
+//! Closes Docker's gateway bridge to every address without a permit.
 //!
 //! Docker adds a container's port to that bridge without telling its network driver, so the router
 //! finds the port only afterwards. Rules of the `bridge` family cannot name a port's bridge on most
-//! kernels, and so could not tell that port from one of another Docker network. This table names
-//! the bridge, and is in place before the port exists.
+//! kernels, and so could not tell that port from one of another Docker network. These rules name
+//! the bridge, and are in place before the port exists.
 //!
 //! A container gets its *permit* once its network policies are in place (see `policy::permits`).
-//!
-//! ```text
-//! table inet weftpermit-<bridge> {
-//!   set permits-4 { type ipv4_addr }                                    and the same for IPv6
-//!   chain prerouting  { iifname "docker_gwbridge" ip saddr != @permits-4 counter drop }
-//!   chain postrouting { oifname "docker_gwbridge" ip daddr != @permits-4 counter drop }
-//! }
-//! ```
 //!
 //! Anti-spoofing keeps a new port from using the address of a known one.
 

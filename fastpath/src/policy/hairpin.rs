@@ -2,15 +2,6 @@
 //!
 //! A container is *isolated* if a network policy selects it.
 //!
-//! ```text
-//! chain evaluate { ip saddr . ip daddr @itself-4 jump hairpin }
-//! chain hairpin {
-//!   ct status dnat return
-//!   ct direction reply ct status snat return  # IPVS, which translates without setting that status
-//!   counter drop
-//! }
-//! ```
-//!
 //! Policies always let a container reach itself. Such a packet normally stays on the container's
 //! loopback interface, and crosses the bridge only if the host has translated a service's address.
 //! Any other one is crafted, and the bridge would deliver it to whichever MAC address its sender

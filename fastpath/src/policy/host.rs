@@ -3,33 +3,11 @@
 //! A container's egress rules apply to its host as to any other machine. The host may always
 //! connect to a container's Weft addresses, as the kubelet does for its probes.
 //!
-//! A container is *isolated* if a network policy selects it. Below, `<ours>` is the link group of
-//! Weft's interfaces.
-//!
-//! ```text
-//! chain to-host {                               # the input hook, after IPVS
-//!   iifgroup != <ours> accept                   # unless a container has a port on another bridge
-//!   ip saddr @restricted-4 goto egress-to-host
-//! }
-//! chain egress-to-host {
-//!   # also for TCP: the DNS server applies the policies itself
-//!   ip daddr 169.254.32.53 udp dport 53 accept
-//!   …                                           # neighbour discovery and ICMP errors (see `icmp`)
-//!   ct label 127 goto ends-to  # the container may be the client (see `midstream`)
-//!   ct direction reply accept
-//!   goto ends-to                                # also untracked and invalid packets
-//! }
-//! chain output { oifgroup <ours> jump pickup }  # sets that label
-//! ```
+//! A container is *isolated* if a network policy selects it.
 //!
 //! `docker-proxy` accepts connections to a published port on every address of the host, and repeats
 //! them from the host's address on a Docker bridge. So the host is not exempt at a container's
-//! addresses on other bridges:
-//!
-//! ```text
-//! chain input  { ip saddr @secondary-4 goto evaluate }
-//! chain output { ip daddr @secondary-4 goto evaluate }
-//! ```
+//! addresses on other bridges.
 
 use std::net::{IpAddr, Ipv6Addr};
 

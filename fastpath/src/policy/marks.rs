@@ -1,18 +1,6 @@
 //! Caches verdicts in the conntrack mark: once a connection between containers is allowed, its
 //! packets skip evaluation. This is only an optimisation, and changes no verdict.
 //!
-//! ```text
-//! set current { type mark }  # one element: the version of these policies
-//!
-//! chain forward {
-//!   ct state new,established ct mark <version> accept                      # allowed before
-//!   …                                                                      # policy evaluation
-//!   iifname <bridge> oifname <bridge> ct mark 0 ct mark set <version>
-//!   iifname <bridge> oifname <bridge> ct mark & 0xf0000000 == 0x70000000 ct mark set <version>
-//!   ct mark & 0xf0000000 == 0x70000000 ct mark != @current jump evaluate   # policies have changed
-//! }
-//! ```
-//!
 //! **Every write of the table uses a new version,** which invalidates all old marks. That includes
 //! restoring the table, because a flushed or damaged table may have marked forbidden connections.
 //! Marks of other programs are preserved.

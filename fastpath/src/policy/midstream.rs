@@ -1,20 +1,12 @@
 //! Policy enforcement for connections that conntrack picks up mid-stream, whose initiator is
 //! unknown.
 //!
-//! ```text
-//! chain evaluate {
-//!   ct state new tcp flags & (syn|ack) != syn ct label set 127
-//!   ct state new meta l4proto @young sport 0-32767 dport 32768-65535 ct label set 127
-//!   ct label 127 goto midstream                       the rules of both `ends-to` and `ends-back`
-//! }
-//! ```
-//!
 //! If conntrack has not seen the start of a connection, it assumes that the next packet comes from
 //! the client. Port numbers prove nothing, because a client chooses its own. The connection is
 //! therefore labelled, and passes only if the policies allow it in both directions. UDP has no
 //! handshake, so a new flow is labelled if its ports look like those of a reply, and only in the
-//! first seconds after the table was created (`@young`). The label only ever adds checks, so a
-//! sender gains nothing by choosing its flags or ports.
+//! first seconds after the first policy (`@young`). The label only ever adds checks, so a sender
+//! gains nothing by choosing its flags or ports.
 
 use weft_nftables::field::{META_L4PROTO, TCP_FLAGS, TH_DPORT, TH_SPORT};
 use weft_nftables::protocol::{TCP, UDP};

@@ -4,46 +4,9 @@
 //! its policies. A network costs two short chains for each kind of packet, and only on the hosts
 //! that have a container on it. A further container costs only set elements.
 //!
-//! ```text
-//! map network-ingress-4-to { type ipv4_addr : verdict }   # likewise for egress, replies and IPv6
-//!
-//! chain network-ingress-<hash>-4-to {
-//!   # all addresses of the containers on the network
-//!   ip saddr != @clients-<hash>-4 goto foreign-ingress-4-to
-//! }
-//! chain network-egress-<hash>-4-to {
-//!   ip daddr @servers-<hash>-4 return        # the addresses on a network; a rule for each
-//!   ip daddr != @servers-<hash>-4 goto foreign-egress-4-to    # and this one for the last
-//! }
-//! chain internal-egress-4-to {               # precedes that chain, if the networks are internal
-//!   ct status dnat return
-//!   pkttype host ip daddr != @hosts-4 counter goto deny-egress-4-to
-//!   goto foreign-egress-4-to
-//! }
-//! chain foreign-ingress-4-to {
-//!   ct status dnat return                    # a VIP or a published port
-//!   ip saddr @hosts-4 return
-//!   ip saddr @overlay-4 counter goto deny-ingress-4-to
-//! }
-//! ```
-//!
 //! A multicast or broadcast packet does not name its receivers, so the `bridge` table judges each
 //! copy at its port. Only the receiver's host can keep it from a container of the shared network.
-//! Such a host therefore has this table too, but needs no other.
-//!
-//! ```text
-//! chain networks {     # for ports that no policy isolates; packets to their addresses have passed
-//!   ether type != ip ether type != ip6 ether type != arp iifname @private counter drop
-//!   oifname != "wv<bridge>*" accept
-//!   ip daddr @groups-4 ip saddr vmap @senders-4
-//!   ip saddr @private-4 ip daddr != @overlay-4 drop     # a group, or an address on another link
-//!   oifname != @private accept
-//!   ether type arp accept
-//!   ip saddr @hosts-4 accept
-//!   drop
-//! }
-//! chain network-<hash> { oifname @ports-<hash> accept }
-//! ```
+//! Such a host therefore has those rules too, but needs no others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

@@ -1,32 +1,9 @@
-//! The `bridge` table that closes every container port without a permit.
+//! Closes every container port without a permit.
 //!
-//! The other policy tables list the containers that policies restrict, so they cannot tell an
-//! unrestricted container from one that the router knows nothing about. This table lists the
+//! The other parts of the policies list the containers that policies restrict, so they cannot tell
+//! an unrestricted container from one that the router knows nothing about. This part lists the
 //! containers whose policies are in place, including the unrestricted ones. It exists once a
 //! cluster has had a policy, and while a container waits for its policies.
-//!
-//! ```text
-//! table bridge weftpermit-<bridge> {
-//!   set permits { type ifname }                      # the host veths that may send and receive
-//!   set closed  { type ifname }                      # ports of closed containers on other bridges
-//!   set stamp   { type mark }                        # identifies the policies, for the next start
-//!   # the ARP requests that were dropped
-//!   set asked   { type ifname . ipv4_addr; flags dynamic,timeout }
-//!
-//!   chain prerouting {
-//!     iifname "wv<bridge>*" iifname != @permits iifgroup <ours> goto from-closed
-//!     iifname @closed goto from-closed
-//!   }
-//!   chain postrouting {
-//!     oifname "wv<bridge>*" oifname != @permits oifgroup <ours> counter drop
-//!     oifname @closed counter drop
-//!   }
-//!   chain from-closed {
-//!     ether type arp update @asked { iifname . arp daddr ip }
-//!     counter drop
-//!   }
-//! }
-//! ```
 //!
 //! **Permits are revoked first and granted last** (see [`Grant`]), so a port is never open while
 //! its rules are missing, whichever step fails.

@@ -1,15 +1,8 @@
 //! The secondary interfaces of our containers, such as the one on Docker's `docker_gwbridge`.
 //!
 //! Policies must also be enforced on secondary interfaces (see `policy`), and their traffic must
-//! not reach the mesh ports. Two tables drop that traffic, one for bridge ports and one for routed
-//! interfaces. The tables exist only while they are needed.
-//!
-//! ```text
-//! table bridge|inet weftother-<bridge> {
-//!   # one rule for each port and 127.0.0.0/8
-//!   chain prerouting { tcp dport 6783 iifname @interfaces counter drop }
-//! }
-//! ```
+//! not reach the mesh ports. Two parts of the ruleset drop that traffic, one for bridge ports and
+//! one for routed interfaces. They exist only while they are needed.
 //!
 //! The rules match individual ports and not their bridge, because real peers may be behind its
 //! other ports.

@@ -2,20 +2,7 @@
 //!
 //! Weft never sets `net.ipv4.ip_forward`, which thus still says whether this host is meant to
 //! route. While it is 0, Weft enables forwarding on single interfaces, after it has restricted
-//! them:
-//!
-//! ```text
-//! table inet weftforwarding-<bridge> {                           (the rules for IPv6 are left out)
-//!   chain forward {
-//!     oifgroup <ours> accept                                     see `firewall::boundary::inbound`
-//!     iifgroup <ours> accept
-//!     ct status dnat accept                                      only on a Kubernetes node
-//!     meta mark <here> accept                                    between two subnets of this host
-//!     iifname @opened-4 counter drop
-//!   }
-//!   chain output { icmp type redirect oifname @opened-4 drop }
-//! }
-//! ```
+//! them.
 //!
 //! When Docker or an administrator sets `ip_forward`, the restriction ends.
 

@@ -1,35 +1,11 @@
-//! The nftables table that marks packets for their announcer, and masquerades on the announcer.
+//! Marks packets for their announcer, and masquerades on the announcer.
 //!
 //! An *announcer* is a host that offers to forward between the overlay and an external subnet. A
 //! *machine* is a device in such a subnet. An announcement is *admitted* if the cluster follows it,
 //! and *refused* otherwise. The *guard* is the routing table that keeps unmarked packets for remote
-//! subnets in the overlay (see `io::guard`). `<ours>` is the link group of Weft's interfaces.
-//! `pipeline` lists the marks and the conntrack labels.
+//! subnets in the overlay (see `io::guard`). `pipeline` lists the marks and the conntrack labels.
 //!
 //! ```text
-//! table inet weftsubnets-<bridge> {                              (an outline, without IPv6)
-//!   chain prerouting {
-//!     ip saddr != <range> iifgroup <ours> ct direction original jump arrival
-//!     iifgroup != <ours> ip saddr @remote-4 jump by-nic
-//!     ip daddr <range> accept
-//!     ct direction reply goto replies
-//!     iifgroup <ours> goto select
-//!     iifname @bridges ip saddr @clients-4 goto select           Docker's second interface
-//!     ip saddr <subnet of this host> iifname <its NIC> goto machine
-//!     ip saddr <guests> iifname <their bridge> ip daddr @remote-4 ct label set 122
-//!   }
-//!   chain own-replies { ct direction reply goto replies }
-//!   chain by-nic  { ct direction original ct label set 124 }
-//!   chain arrival { ct label set 125; ether saddr <announcer> ct label set <its number> }
-//!   chain replies { ct label 125 goto back; ct label 124 goto underlay; … }
-//!   chain back    { ct label <number> meta mark set <mark of that announcer> accept; goto select }
-//!   chain select {                                               longest prefix first
-//!     ip daddr <on-link network> iifname != @limited-4 accept
-//!     ip daddr <subnet> meta mark set <mark of its announcer> accept
-//!   }
-//!   chain postrouting { meta mark <here> iifgroup <ours> masquerade }
-//! }
-//!
 //! ip rule add fwmark <mark> lookup <mark>
 //! ip route add table <mark> default via <the announcer's address on the bridge>
 //! ```

@@ -1,25 +1,9 @@
 //! VIP egress: external traffic of selected containers is routed to the owner of a VIP, and SNATed
 //! to that VIP.
 //!
-//! The *owner* is the host that currently has the VIP on its NIC. Below, `@bridges` has the bridges
-//! of other programs on which our containers have ports, and `<ours>` is the link group of Weft's
-//! interfaces.
+//! The *owner* is the host that currently has the VIP on its NIC.
 //!
 //! ```text
-//! table inet weftegress-<bridge> {
-//!   chain prerouting {
-//!     iifgroup != <ours> iifname != @bridges accept
-//!     ct direction reply accept
-//!     ct status dnat accept
-//!     fib daddr type != { unicast, unreachable } accept
-//!     ip saddr @as-192.0.2.51 ip daddr != <range> meta mark set <mark>
-//!   }
-//!   chain postrouting {
-//!     meta mark <mark> oifgroup != <ours> oifname != @bridges snat to 192.0.2.51
-//!     meta mark <mark> oifgroup <ours> ip saddr 172.18.0.2 snat to 10.32.0.5
-//!   }
-//! }
-//!
 //! ip rule add fwmark <mark> lookup <mark>
 //! ip route add table <mark> default via <the owner's address on the bridge>
 //!                           or: throw default, or: blackhole default
@@ -30,9 +14,8 @@
 //! directly to the container, so the bridge of the container's host must pass them through
 //! conntrack.
 //!
-//! The table has two rules that are not shown. One clears the mark after routing, so that the
-//! encapsulating VXLAN packet is not routed by it. One drops ICMP redirects, which would make a
-//! container keep using a failed owner.
+//! One rule clears the mark after routing, so that the encapsulating VXLAN packet is not routed by
+//! it. One drops ICMP redirects, which would make a container keep using a failed owner.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -1,31 +1,6 @@
 //! VIP ingress: connections to a port of a VIP are DNATed to the backend containers, round robin.
 //!
-//! A VIP's *owner* is the host that currently has it on its NIC. Below, label 126 (`HAIRPIN`) asks
-//! for masquerade, 121 (`FORWARDED`) for the host's SNAT address, and `<ours>` is the link group
-//! of Weft's interfaces.
-//!
-//! ```text
-//! table inet weftpublished-<bridge> {
-//!   chain prerouting {                                                and the same in `output`
-//!     ip daddr 192.0.2.50 jump at-192.0.2.50
-//!     fib daddr type local jump at-0.0.0.0                            the host's own addresses
-//!     ip daddr @closed4 meta l4proto != icmp fib daddr type local goto closed
-//!   }
-//!   chain at-192.0.2.50 { tcp dport 443 goto tcp-192.0.2.50-443 }     see `dispatch`
-//!   chain tcp-192.0.2.50-443 {
-//!     iifgroup <ours> ct label set 126
-//!     fib saddr type local ct label set 126
-//!     numgen inc mod 2 0 dnat to 10.32.0.5:8443                       on this host
-//!     ct label set 121 dnat to 10.40.0.7:8443                         on another host
-//!   }
-//!   chain postrouting {
-//!     oifname <bridge> ct label 121 snat to 10.32.0.2 fully-random
-//!     oifname <bridge> ct label 126 masquerade fully-random
-//!   }
-//!   chain input { ip daddr @closed4 meta l4proto != icmp fib daddr type local goto closed }
-//!   chain closed { ct direction reply accept; drop }
-//! }
-//! ```
+//! A VIP's *owner* is the host that currently has it on its NIC.
 //!
 //! A client keeps its source address only if the backend's replies return through this host anyway,
 //! as do those of a remote backend that has this host as its egress (`vip/through_host.rs`).
@@ -39,8 +14,8 @@
 //! The owner closes a VIP's other ports twice: in `prerouting` and `output` against ports that
 //! containers publish on all addresses of the host, and in `input` against the host's own sockets.
 //!
-//! Backends that are reached over sleeve are not in this table. A second table has all backends and
-//! takes precedence. The kernel deletes the second table when the router exits, because sleeve
+//! Backends that are reached over sleeve are not in the shared table. A second one has all backends
+//! and takes precedence. The kernel deletes the second table when the router exits, because sleeve
 //! backends are then unreachable.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};

@@ -24,6 +24,7 @@ mod native;
 mod packet;
 mod ports;
 mod probe;
+mod rulesets;
 mod undo;
 mod vxlan;
 mod world;

@@ -4,20 +4,6 @@
 //! published port, for its containers' default route or for another program would route its whole
 //! LAN to every container of the cluster.
 //!
-//! ```text
-//! chain inbound {                              # the rules for IPv6 are left out
-//!   ip saddr <range> counter drop
-//!   ct original ip saddr <range> ct reply ip saddr <range> counter drop
-//!   ct direction reply accept
-//!   ct status dnat accept                      # VIPs, host ports and Kubernetes services
-//!   ct state related accept
-//!   meta mark <egress> accept                  # from another bridge to the owner of an egress VIP
-//!   ct label 122 accept                        # from a guest of the host to a remote subnet
-//!   ip saddr <routed subnet> accept
-//!   counter drop
-//! }
-//! ```
-//!
 //! Network policies identify a container by its source address, so no other interface may deliver
 //! such an address. Nor does a connection between two containers ever leave the overlay, so an ICMP
 //! error about one is forged.
@@ -30,19 +16,7 @@
 //! affected.
 //!
 //! The host's own servers must not take a machine of the LAN for a container either. Under a loose
-//! `rp_filter` they would, and would send their replies to that container:
-//!
-//! ```text
-//! chain prerouting { iifgroup != <ours> ip saddr <range> jump range_source }
-//! chain range_source {
-//!   iifname lo return
-//!   fib saddr . iif oif != 0 return            # the host has a route there
-//!   iifname @secondary return                  # a container, by another interface
-//!   ip daddr <routed subnet> return            # its announcer may not masquerade
-//!   meta iifkind bridge fib daddr type != local return         # perhaps only between its guests
-//!   fib daddr type != { unicast, unreachable } counter drop
-//! }
-//! ```
+//! `rp_filter` they would, and would send their replies to that container.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

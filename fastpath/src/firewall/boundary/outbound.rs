@@ -1,32 +1,5 @@
 //! Restricts what leaves the overlay here: to this host itself, and through it to a NIC.
 //!
-//! ```text
-//! chain origin {                                    prerouting
-//!   meta mark <overlay> ct state new,established ct direction original ct label set 123
-//!   meta mark <overlay> ct state new,established,related meta mark set 0
-//!   ct state new ct label 123 fib daddr type local jump hidden
-//! }
-//! chain hidden {                                    unless the host is exposed
-//!   ct original ip daddr { <routed subnet>, <VIP> } return
-//!   counter drop
-//! }
-//! chain exit {                                      forwarded from another host to a NIC
-//!   ct status dnat return
-//!   meta mark <egress> return
-//!   ip daddr <subnet of this host> return
-//!   counter drop
-//! }
-//! chain container {                                 for this host, unless it is exposed
-//!   ct state != new accept
-//!   ip daddr { <routed subnet>, <VIP> } accept
-//!   ct label 123 counter drop                       also broadcasts and multicasts
-//!   ip daddr <range> counter drop
-//! }
-//! chain dialling {                                  output, unless the host is exposed
-//!   ip saddr <range> ip daddr @others meta l4proto { tcp, udp } ct state new counter drop
-//! }
-//! ```
-//!
 //! A host is *exposed* if it has been opened to the containers' network (`weft expose`), and
 //! *hidden* otherwise. A hidden host may still have an address on the bridge, to route for
 //! containers (`Inbound::is_gateway`).
@@ -37,7 +10,7 @@
 //!
 //! A peer can forge any address, so only the bridge port shows that a packet is from another host.
 //! The IP stack does not see that port, so `host_rules::ports` marks the frame. Other programs
-//! overwrite marks, so the mark becomes a conntrack label at once (123, `FROM_OVERLAY`).
+//! overwrite marks, so the mark becomes a conntrack label at once (`FROM_OVERLAY`).
 //!
 //! As in `inbound`, a host without an address in the containers' network does not use conntrack.
 

@@ -1,79 +1,5 @@
-//! The nftables table of the source filter. Data that changes often is kept in sets, so the rules
-//! stay fixed.
-//!
-//! ```text
-//! table inet weft-<bridge> {
-//!   set mesh_tcp  { type inet_service }                    # TCP 6783
-//!   set mesh_udp  { type inet_service }                    # UDP 6783, 6784
-//!   set sources4  { type ipv4_addr }                       # peers that offer fastpath
-//!   set sources6  { type ipv6_addr }
-//!   set trusted   { type ifname }                          # only with `Filter::interfaces`
-//!   set peer_ports { type inet_service }                   # the same
-//!
-//!   chain prerouting {
-//!     type filter hook prerouting priority -300; policy accept;
-//!     ip daddr 127.0.0.0/8 iifgroup <ours> counter drop
-//!     ip saddr 127.0.0.0/8 iifgroup <ours> counter drop
-//!     iifgroup != <ours> ip saddr <range> jump range_source    # see `inbound`
-//!   }
-//!   chain input {                                          # packets to this host
-//!     type filter hook input priority -300; policy accept;
-//!     th sport 512-1023 iifgroup != <ours> ip daddr <destination>
-//!       ip ttl >= 32 ip saddr @sources4 iifname @trusted accept
-//!     th sport 512-1023 iifgroup != <ours> ip6 daddr <destination>
-//!       ip6 hoplimit >= 32 ip6 saddr @sources6 iifname @trusted accept
-//!     ip daddr <SNAT address> meta l4proto != ipv6-icmp counter drop
-//!     iifgroup <ours> goto container
-//!     udp dport 6784 iifname != @trusted ip saddr @sources4 counter drop     # by interface
-//!     udp dport 6784 counter drop
-//!   }
-//!   chain container {
-//!     tcp dport @mesh_tcp counter drop
-//!     udp dport @mesh_udp counter drop
-//!   }
-//!   chain forward {                                        # packets that this host forwards
-//!     type filter hook forward priority -300; policy accept;
-//!     oifgroup <ours> iifname <bridge> accept
-//!     oifname <bridge> goto inbound                        # see `inbound`
-//!     oifgroup <ours> accept                               # to the bridge of another Weft cluster
-//!     iifgroup <ours> tcp flags & syn == syn tcp option maxseg size set rt mtu
-//!     udp dport 6784 udp sport 512-1023 ip saddr != @sources4 counter drop
-//!     udp dport 6784 udp sport 512-1023 ip6 saddr != @sources6 counter drop
-//!     iifgroup <ours> tcp dport @mesh_tcp counter drop
-//!     iifgroup <ours> udp dport @mesh_udp counter drop
-//!     ct label 123 jump exit                               # see `outbound`
-//!     @th,64,32 0x08000000 goto disguised                  # the flags of VXLAN
-//!     ip6 nexthdr { 0, 43, 60 } goto disguised
-//!   }
-//!   chain disguised {  # packets that checksum offload or NAT could turn into VXLAN
-//!     iifgroup != <ours> ip saddr @sources4 accept
-//!     ip ttl >= 32 ip ttl set 31
-//!     (and the same for IPv6)
-//!   }
-//!   chain output {                                         # before SNAT
-//!     type filter hook output priority -300; policy accept;
-//!     ip saddr <SNAT address> meta l4proto != ipv6-icmp counter drop
-//!     ip6 saddr <range> meta skuid != 0 fib saddr type != local counter drop
-//!   }
-//!   chain postrouting {                                    # after every routing decision
-//!     type filter hook postrouting priority -300; policy accept;
-//!     udp sport 512-1023 oifname != @trusted udp dport @peer_ports fib saddr type local
-//!       counter drop
-//!     iifgroup != <ours> goto routed
-//!   }
-//!   chain routed {                                         # for foreign source addresses
-//!     oifgroup <ours> accept
-//!     udp dport 6784 udp sport 512-1023 iifname != @trusted counter drop
-//!     udp dport 6784 udp sport 512-1023 oifname != @trusted counter drop
-//!     iifname @trusted accept
-//!     @th,64,32 0x08000000 goto untrusted                  # lowers the TTL, as `disguised` does
-//!     ip6 nexthdr { 0, 43, 60 } goto untrusted
-//!   }
-//! }
-//! ```
-//!
-//! (`nft` shows the source ports as `th sport & 65024 == 512`, and the first byte of an address as
-//! `@nh,128,8`.)
+//! The rules of the source filter. Data that changes often is kept in sets, so the rules stay
+//! fixed.
 //!
 //! **Order of matches.** The cheapest and most selective match comes first. Comparing up to four
 //! bytes of an IP or transport header takes half as many instructions as any other comparison.
@@ -116,8 +42,8 @@
 //! ICMP does not reach would keep sending them segments that the bridge cannot carry.
 //!
 //! **The first rule of `forward`.** With `br_netfilter`, bridged frames between containers traverse
-//! `forward` too. A container may use port 6783 like any other port. The chain `inbound` is part of
-//! this table, and has no hook of its own, so that these frames pass only this one rule.
+//! `forward` too. A container may use port 6783 like any other port. The chain `inbound` has no
+//! stage of its own, so that these frames pass only this one rule.
 
 use std::net::IpAddr;
 

@@ -1,63 +1,6 @@
 //! Anti-spoofing on local ports: a container may send only from its own addresses, and may not act
 //! as an IPv6 router, a DHCP server or a multicast querier.
 //!
-//! ```text
-//!   set ports      { type ifname }                   # the checked ports: host veths of containers
-//!   set macs       { type ifname . ether_addr }      # the addresses of each
-//!   set addresses4 { type ifname . ether_addr . ipv4_addr }
-//!   set addresses6 { type ifname . ipv6_addr }
-//!   set ndp_macs, set ndp_targets  # `macs` and `addresses6`, typed for the fields of NDP
-//!
-//!   chain prerouting {
-//!     ether daddr 0a:*                               # and the same for 0e:*
-//!       ether type ip iifname . ether saddr . ip saddr @addresses4 goto verify_ip  # the shortcut
-//!     …                                              # the rules for every port (see `ports`)
-//!     ether type ip iifname . ether saddr . ip saddr @addresses4 goto verify_ip
-//!     iifname @ports goto verify
-//!   }
-//!   chain verify_ip {
-//!     udp sport 67 counter drop
-//!     udp dport 68 counter drop
-//!     igmp type 0x11 counter drop
-//!   }
-//!   chain verify {
-//!     iifname . ether saddr != @macs counter drop
-//!     ether type arp goto verify_arp
-//!     ether type ip6 goto verify_ip6
-//!     ether type ip counter drop
-//!     counter drop
-//!   }
-//!   chain verify_arp {
-//!     <Ethernet and IPv4> iifname . arp saddr ether . arp saddr ip @addresses4 accept
-//!     <Ethernet and IPv4> iifname . arp saddr ether @macs arp saddr ip 0.0.0.0 accept
-//!     counter drop
-//!   }
-//!   chain verify_ip6 {
-//!     meta l4proto icmpv6 goto verify_icmp6
-//!     udp sport 547 counter drop
-//!     udp dport 546 counter drop
-//!     iifname . ip6 saddr != @addresses6 counter drop
-//!   }
-//!   chain verify_icmp6 {
-//!     icmpv6 type 134 counter drop
-//!     icmpv6 type 137 counter drop
-//!     icmpv6 type 130 counter drop
-//!     ip6 saddr :: ip6 daddr ff02::/16 icmpv6 type { 131, 135, 143 } accept
-//!     iifname . ip6 saddr != @addresses6 counter drop
-//!     icmpv6 type 135 goto verify_neighbour
-//!     icmpv6 type 136 goto verify_target
-//!   }
-//!   chain verify_target {
-//!     iifname . <target> @ndp_targets goto verify_neighbour
-//!     counter drop
-//!   }
-//!   chain verify_neighbour {
-//!     ip6 length 24 accept                           # no option
-//!     ip6 length 32 iifname . <link-layer address> @ndp_macs accept
-//!     counter drop
-//!   }
-//! ```
-//!
 //! Adding a port adds one element to each set, in one transaction. An IPv4 packet, the common case,
 //! costs one lookup.
 //!

@@ -3,26 +3,7 @@
 //! A bridge floods unknown unicast to all ports. That happens when a container has exited and
 //! others still send to it, and when an FDB entry has aged out or was flushed. Flooding must stay
 //! enabled, because it finds a container that has been silent, or that moved while a router was
-//! down. So the copies are dropped at the other ports:
-//!
-//! ```text
-//!   set unchecked      { type ifname }                      # the ports without a spoof check
-//!   set unchecked_macs { type ifname . ether_addr }         # their containers' own addresses
-//!   # Weft MAC addresses they have sent from
-//!   set taken_over     { type ifname . ether_addr; flags dynamic,timeout }
-//!
-//!   chain prerouting  { …  ether saddr 0a:58:* update @taken_over { iifname . ether saddr } }
-//!   chain postrouting { oifname "wv*" jump deliver  … }
-//!   chain deliver {
-//!     oifname . ether daddr @macs accept                    # `macs`, `ports`: see `anti_spoofing`
-//!     igmp type { 0x12, 0x16 } oifname @ports drop          # and the same for MLDv1
-//!     ether daddr & 01:00:00:00:00:00 != 0 accept
-//!     oifname @ports drop
-//!     oifname . ether daddr @unchecked_macs accept
-//!     oifname . ether daddr @taken_over accept
-//!     ether daddr 0a:58:* oifname @unchecked drop
-//!   }
-//! ```
+//! down. So the copies are dropped at the other ports.
 //!
 //! A container without a spoof check may have silent machines behind it, with any MAC address. It
 //! therefore still receives unknown unicast, except for the MAC addresses that Weft assigns to

@@ -1,17 +1,6 @@
 //! Restricts the DNS server to local containers. Queries are rate-limited per bridge port, so that
 //! one container cannot fill the server's receive queue.
 //!
-//! ```text
-//!   set dns_clients { type ifname; flags dynamic,timeout }     # ports that send to the DNS server
-//!
-//!   chain input {
-//!     ip daddr <server> iifname "weft-*" counter drop
-//!     ip daddr <server>
-//!       update @dns_clients { iifname limit rate over 5000/second burst 2000 packets }
-//!       counter drop
-//!   }
-//! ```
-//!
 //! Network policies are known only on a container's own host, so an isolated container must not
 //! query the DNS server of another host. The rules also match behind a VLAN tag.
 

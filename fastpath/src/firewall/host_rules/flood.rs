@@ -1,27 +1,6 @@
 //! Storm control: per-port rate limits for broadcast and multicast frames, which are copied to
 //! every peer.
 //!
-//! ```text
-//!   chain flood {
-//!     meta length > <MTU> goto flood_gso              # like `flood_data`, with 1/128 of its rates
-//!     ether daddr @control goto flood_control
-//!     ether type arp goto flood_arp
-//!     ether daddr 33:33:ff:* goto flood_arp           # neighbour solicitations
-//!     goto flood_data
-//!   }
-//!   chain flood_control {
-//!     update @control_rates { iifname . ether daddr limit rate over … } goto flood_data
-//!   }
-//!   chain flood_arp     { update @arp_rates { iifname limit rate over … } counter drop }
-//!   chain flood_data {
-//!     ether daddr ff:ff:ff:ff:ff:ff
-//!       update @broadcast_rates { iifname limit rate over … } update @storms { iifname }
-//!     iifname @storms counter drop
-//!     ether daddr != ff:ff:ff:ff:ff:ff
-//!       update @multicast_rates { iifname limit rate over … } counter drop
-//!   }
-//! ```
-//!
 //! Its rate does not tell a video stream from a storm, so the multicast limit is high, and only the
 //! excess is dropped. Few applications broadcast quickly, but every loop does. A port that exceeds
 //! its broadcast limit therefore floods no data at all, until it has stayed below that limit for a

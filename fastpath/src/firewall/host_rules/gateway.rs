@@ -1,28 +1,17 @@
 //! Anti-spoofing on Docker's gateway bridge.
 //!
-//! The ports that the router has found get the checks of `anti_spoofing`, in the `bridge` table for
+//! The ports that the router has found get the checks of `anti_spoofing`, in the `bridge` part for
 //! secondary interfaces.
 //!
 //! Docker starts a container whether or not the router has found its port. Until then the port may
-//! use any address but those of the checked ports and of the bridge:
+//! use any address but those of the checked ports and of the bridge.
 //!
 //! That bridge, `docker_gwbridge`, gives containers published ports and external access. A
 //! container gets its *permit* once its network policies are in place (see `policy::permits`).
 //!
-//! ```text
-//! table bridge weftunknown-<bridge> {
-//!   chain prerouting { iifname "veth*" iifname != @known goto unknown }
-//!   chain unknown {
-//!     ether saddr @taken counter drop
-//!     ip saddr @taken-4 counter drop     # and the same for ARP, IPv6 and neighbour advertisements
-//!     arp daddr ip @gateway drop         # only while the bridge needs permits
-//!   }
-//! }
-//! ```
-//!
-//! The last rule makes a new container's first packets wait in its own kernel, where they would
-//! otherwise be dropped for lack of a permit. The router announces the gateway when it grants the
-//! permit.
+//! While that bridge needs permits, such a port's ARP requests for the gateway are dropped. That
+//! makes a new container's first packets wait in its own kernel, where they would otherwise be
+//! dropped for lack of a permit. The router announces the gateway when it grants the permit.
 //!
 //! These rules cannot name the bridge, so they also see the containers of other Docker networks.
 //! Those use none of these addresses while the sets are current. The kernel therefore deletes the

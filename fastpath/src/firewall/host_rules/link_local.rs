@@ -8,20 +8,6 @@
 //! Our bridge therefore treats that address like any multicast (see
 //! [`Flag::LldpToPort`](crate::link::Flag::LldpToPort)), which costs other frames nothing. On the
 //! bridges of other programs, IP is dropped when it enters the stack.
-//!
-//! ```text
-//! table bridge weft-<bridge> {
-//!   chain flood { ether daddr 01:80:c2:00:00:0e drop … }
-//!   chain input { ether daddr 01:80:c2:00:00:00/44 iifgroup <ours> drop }
-//! }
-//! table inet weftother-<bridge> {
-//!   chain prerouting { ether daddr 01:80:c2:00:00:00/44 jump link-local … }
-//!   chain link-local {
-//!     iifname @interfaces counter drop
-//!     iifname "veth*" counter drop            # a port of Docker that the router has not found yet
-//!   }
-//! }
-//! ```
 
 use weft_nftables::field::{ETHER_DADDR, IIFNAME};
 use weft_nftables::{Chain, Rule, RuleBuilder, Table};

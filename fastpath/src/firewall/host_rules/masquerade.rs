@@ -1,31 +1,17 @@
 //! Masquerade (SNAT): container traffic to external networks gets the host's address, and host
 //! traffic to containers gets the host's address on the bridge.
 //!
-//! ```text
-//! table ip weft-<bridge> {
-//!   chain postrouting {
-//!     type nat hook postrouting priority 100; policy accept;
-//!     ip saddr <range> ip daddr != <range> ip daddr != 224.0.0.0/4 oifname != <bridge>
-//!       masquerade fully-random                    # from the ports of `nat::ephemeral`
-//!     ip saddr != <range> ip daddr <range> oifname <bridge> fib saddr type local
-//!       masquerade fully-random
-//!     ip saddr != <range> ip daddr <range> oifname <bridge> ct status dnat
-//!       ip daddr != @here masquerade fully-random
-//!   }
-//! }
-//! ```
-//!
 //! Packets between containers keep their source address, also across hosts. So do packets that
 //! leave by the bridge for another network on it, and multicast, which needs no reply. Packets to
 //! this host do not traverse this hook. TCP source ports are fully random: sequential ones can
 //! be guessed, and when two CPUs pick the same port at once, the first packet of one connection
 //! is lost. `nat::ephemeral` says how UDP differs.
 //!
-//! The second rule is for a host process that connects to a service. Its source address is taken
-//! from another interface before kube-proxy DNATs the service to a container. The reply would
-//! bypass the mesh, unencrypted, and a host with strict `rp_filter` would drop it. The third rule
-//! does the same for clients that this host DNATs to a container on another host, as a load
-//! balancer does. Packets that are only routed to a container keep their source.
+//! One rule is for a host process that connects to a service. Its source address is taken from
+//! another interface before kube-proxy DNATs the service to a container. The reply would bypass the
+//! mesh, unencrypted, and a host with strict `rp_filter` would drop it. Another does the same for
+//! clients that this host DNATs to a container on another host, as a load balancer does. Packets
+//! that are only routed to a container keep their source.
 //!
 //! IPv6 has the same rules. Neighbour discovery traverses this hook too, but the kernel does not
 //! translate untracked packets.

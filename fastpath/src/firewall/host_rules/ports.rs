@@ -1,34 +1,4 @@
-//! The bridge-family table for local ports: limits for every port, and anti-spoofing for individual
-//! containers.
-//!
-//! ```text
-//! table bridge weft-<bridge> {
-//!   # ports that send from new MAC addresses
-//!   set newcomers  { type ifname; flags dynamic,timeout }
-//!   # source MAC addresses seen on each port
-//!   set senders    { type ifname . ether_addr; flags dynamic,timeout }
-//!   (and the sets of `anti_spoofing`, `uplinks`, `delivery`, `dns` and `flood`)
-//!
-//!   chain prerouting {
-//!     type filter hook prerouting priority -300; policy accept;
-//!     pkttype host iifname "weft-*" meta mark set <overlay>        # see `boundary::outbound`
-//!     iifname != "wv*" accept                                      # not a container port
-//!     (the shortcut for IPv4 from checked ports, see `anti_spoofing`)
-//!     iifname "weft-*" accept  # uplinks, if the bridge's name begins with wv
-//!     iifgroup != <ours> accept                                    # interfaces of other programs
-//!     ether saddr & ff:ff:00:00:00:00 == 06:77:00:00:00:00 counter drop
-//!     ether daddr & ff:ff:00:00:00:00 == 06:77:00:00:00:00 counter drop
-//!     ether daddr & 01:00:00:00:00:00 != 0 jump flood              # see `flood`
-//!     (two rules for checked ports, see `anti_spoofing`)
-//!     iifname . ether saddr @unchecked_macs accept  # the container's own address takes no token
-//!     iifname . ether saddr @senders accept
-//!     update @newcomers { iifname limit rate over 26/minute burst 128 packets } counter drop
-//!     update @senders { iifname . ether saddr }
-//!     (one rule of `delivery`)
-//!   }
-//!   (and the anti-spoofing chains, and the chain `postrouting`, see `delivery` and `uplinks`)
-//! }
-//! ```
+//! The rules for local ports: limits for every port, and anti-spoofing for individual containers.
 //!
 //! **VXLAN devices.** A container that sent from the MAC address of a VXLAN device would take over
 //! its FDB entry and black-hole probes. A container that sent to such an address could forge probe

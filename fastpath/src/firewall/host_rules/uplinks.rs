@@ -6,31 +6,6 @@
 //!
 //! The *uplinks* are the bridge ports that lead to other hosts, such as the VXLAN device.
 //!
-//! ```text
-//!   # the addresses on this host, each paired with itself
-//!   set local  { type ipv4_addr . ipv4_addr }
-//!   set pinned { type ether_addr }                            # the containers with a spoof check
-//!
-//!   chain postrouting {
-//!     ether daddr & 01:00:00:00:00:00 == 0 accept
-//!     oifname "weft-vx" goto to_uplink                        # and the same for the other uplinks
-//!   }
-//!   chain to_uplink {
-//!     ether saddr @pinned jump announcements
-//!     ether type != arp accept
-//!     arp operation != request accept
-//!     arp saddr ip 0.0.0.0 accept                             # ARP probe (RFC 5227)
-//!     arp saddr ip . arp daddr ip @local accept               # gratuitous ARP of the host
-//!     arp daddr ip . arp daddr ip @local drop
-//!   }
-//!   chain announcements {
-//!     arp saddr ip . arp daddr ip @local drop                 # gratuitous ARP
-//!     icmpv6 type 135 ip6 saddr :: drop                       # duplicate address detection
-//!     icmpv6 type 133 drop                                    # router solicitation
-//!     icmpv6 type 143 <joins a solicited-node group> drop
-//!   }
-//! ```
-//!
 //! Gratuitous ARP asks for the sender's own address. nftables cannot compare two packet fields, but
 //! it can look up their concatenation. The set `local` therefore pairs each address with itself.
 //!

@@ -1,0 +1,428 @@
+//! The whole ruleset of four kinds of host, as `nft` lists it, and what happens if the kernel
+//! rejects a part.
+//!
+//! The files in `rulesets/` change with the code. `WEFT_GOLDEN=write` regenerates them; review the
+//! diff afterwards.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::Path;
+use std::sync::Arc;
+
+use ipnet::IpNet;
+use serde_json::json;
+use weft_fastpath::nat::{HostPort, NatTarget, Protocol, PublishedPort};
+use weft_fastpath::vip::{Backend, Egress, Frontend, VipOwner};
+use weft_fastpath::{
+    BridgeName, Component, Enforcement, Filter, Grant, Hidden, HostNetworks, HostRules, Inbound,
+    Latch, LocalPorts, MacAddr, Marks, Masquerade, Member, NextHop, OwnSubnet, Permits,
+    PrivatePort, Ruleset, SpoofCheck, pipeline,
+};
+use weft_nftables::{Connection, Ownership, Table};
+use weft_policy::{DNS_ADDRESS, Kind, Membership, Object, Objects, Pod, labels};
+
+use crate::filter::{filter, ip, run};
+use crate::world::{Namespace, fastpath};
+
+const WEB: Ipv4Addr = Ipv4Addr::new(10, 32, 0, 2);
+const PORT: &str = "wv48b0000000001";
+
+fn net(text: &str) -> IpNet {
+    text.parse().unwrap()
+}
+
+fn range() -> IpNet {
+    net("10.32.0.0/12")
+}
+
+/// The desired state of a host with one container, `web`.
+struct Host {
+    bridge: BridgeName,
+    filter: Filter,
+    rules: HostRules,
+    enforcement: Enforcement,
+    has_br_netfilter: bool,
+}
+
+impl Host {
+    /// A host with a secret, which is not exposed.
+    fn plain() -> Self {
+        let bridge = BridgeName::default();
+        let mut filter = filter();
+        filter.inbound = Inbound::new(&bridge, &[range()].into(), &BTreeSet::new(), &[]);
+        filter.outbound.hidden = Some(Hidden {
+            name_server: Some(DNS_ADDRESS),
+            subnets: Vec::new(),
+            vips: BTreeSet::new(),
+            others: BTreeSet::new(),
+            serves_containers: false,
+        });
+        let mut rules = HostRules {
+            is_hidden: true,
+            local_ports: Some(LocalPorts {
+                name_server: Some(DNS_ADDRESS),
+                mtu: 1450,
+                ..LocalPorts::default()
+            }),
+            spoof_checks: [(PORT.to_owned(), spoof_check(WEB))].into(),
+            local_addresses: [WEB].into(),
+            ..HostRules::default()
+        };
+        rules.leaks.ranges = vec![range()];
+        rules.nat.reserved.mesh = vec![host_port(6783)];
+        Self {
+            bridge,
+            filter,
+            rules,
+            enforcement: Enforcement::default(),
+            has_br_netfilter: false,
+        }
+    }
+
+    /// `web` is on a private network, and on Docker's gateway bridge.
+    fn docker() -> Self {
+        let mut host = Self::plain();
+        host.has_br_netfilter = true;
+        let other = Ipv4Addr::new(172, 18, 0, 2);
+        host.rules.other_ingress = ["veth1".to_owned()].into();
+        host.rules.gateway_checks = [("veth1".to_owned(), spoof_check(other))].into();
+        host.rules.gateway_bridge.subnets = vec![net("172.18.0.1/16")];
+
+        let membership = Arc::new(Membership {
+            network: "shop".to_owned(),
+            is_private: true,
+            networks: ["shop".to_owned()].into(),
+            is_confined: true,
+            is_internal: false,
+        });
+        let mut networks = HostNetworks::default();
+        networks.cluster.ranges = vec![range()];
+        networks.cluster.members = [(WEB.into(), Arc::clone(&membership))].into();
+        let addresses = [WEB.into()].into();
+        networks.private = [(
+            PORT.to_owned(),
+            PrivatePort {
+                addresses,
+                membership,
+            },
+        )]
+        .into();
+        let gateway = [(PORT.to_owned(), [other.into()].into())].into();
+        host.enforce(&networks, Vec::new(), Some(gateway));
+        host
+    }
+
+    /// `web` has a host port, and a policy for both directions.
+    fn kubernetes() -> Self {
+        let mut host = Self::plain();
+        host.has_br_netfilter = true;
+        host.add_address(&[]);
+        host.rules.is_hidden = false;
+        host.filter.outbound.hidden = None;
+        let target = NatTarget {
+            addresses: [WEB.into()].into(),
+            ports: vec![PublishedPort {
+                host: host_port(8080),
+                container: 80,
+            }],
+        };
+        host.rules.nat.containers = [(PORT.to_owned(), target)].into();
+
+        let web = json!({"matchLabels": {"name": "web"}});
+        let policy = Object {
+            kind: Kind::NetworkPolicy,
+            namespace: String::new(),
+            name: "web".to_owned(),
+            spec: json!({
+                "podSelector": web,
+                "ingress": [{"from": [{"podSelector": web}], "ports": [{"port": 80}]}],
+                "egress": [{"to": [{"ipBlock": {"cidr": "198.51.100.0/24"}}]}],
+            }),
+        };
+        let mut networks = HostNetworks::default();
+        networks.cluster.ranges = vec![range()];
+        host.enforce(&networks, vec![policy], None);
+        host
+    }
+
+    /// It has trusted subnets, publishes `web` and a remote backend at a VIP, gives `web` an egress
+    /// IP, announces one subnet, and routes to another.
+    fn gateway() -> Self {
+        let mut host = Self::plain();
+        let (own, remote) = (net("192.0.2.0/24"), net("203.0.113.0/24"));
+        host.add_address(&[own]);
+        host.filter.interfaces = Some(["eth0".to_owned()].into());
+        host.rules
+            .vxlan_interfaces
+            .clone_from(&host.filter.interfaces);
+        host.filter.outbound.exits = vec![own];
+
+        let vip = ip("192.0.2.50");
+        let backend = |address: &str, is_local: bool| Backend {
+            address: address.parse().unwrap(),
+            is_local,
+            sees_client: is_local,
+            uses_snat_address: !is_local,
+            needs_router: !is_local,
+        };
+        let backends = vec![
+            backend("10.32.0.2:80", true),
+            backend("10.40.0.2:80", false),
+        ];
+        let frontend = Frontend {
+            address: vip,
+            protocol: Protocol::Tcp,
+            first: 80,
+            last: 80,
+        };
+        let egress = Egress {
+            range: range(),
+            clients: [(WEB.into(), WEB.into())].into(),
+            owner: VipOwner::Here,
+            owner_mac: None,
+            direct: BTreeSet::new(),
+        };
+        let vips = &mut host.rules.vips;
+        vips.closed = [vip].into();
+        vips.snat_addresses = [ip("10.32.0.3")].into();
+        vips.ingress = [(frontend, backends)].into();
+        vips.egress = [(vip.into(), egress)].into();
+        host.filter.snat_addresses.clone_from(&vips.snat_addresses);
+
+        let announcer = MacAddr::from_peer(2);
+        let announced = OwnSubnet {
+            is_approved: true,
+            is_admitted: true,
+            had_route: true,
+        };
+        let subnets = &mut host.rules.subnets;
+        subnets.ranges = vec![range()];
+        subnets.masquerades = true;
+        subnets.own = [(own, announced)].into();
+        subnets.routes = [
+            (own, NextHop::Here),
+            (remote, NextHop::Announcer(announcer)),
+        ]
+        .into();
+        subnets.announcers = [(announcer, vec![ip("10.40.0.1")])].into();
+        host
+    }
+
+    /// Gives the host an address on the bridge, and its containers external access.
+    fn add_address(&mut self, routed: &[IpNet]) {
+        let addresses = [net("10.32.0.1/12")].into();
+        self.filter.inbound = Inbound::new(&self.bridge, &[range()].into(), &addresses, routed);
+        self.rules.masquerade = Some(Masquerade::new(range()));
+        if let Some(hidden) = &mut self.filter.outbound.hidden {
+            hidden.serves_containers = true;
+        }
+    }
+
+    fn enforce(
+        &mut self,
+        networks: &HostNetworks,
+        policies: Vec<Object>,
+        gateway: Option<BTreeMap<String, BTreeSet<IpAddr>>>,
+    ) {
+        let pod = Pod {
+            name: "web".to_owned(),
+            labels: labels([("name", "web")]),
+            addresses: [WEB.into()].into(),
+            ..Pod::default()
+        };
+        let member = Member {
+            addresses: pod.addresses.clone(),
+            other_ports: Vec::new(),
+            endpoints: vec![0],
+        };
+        let objects = Objects {
+            pods: vec![pod],
+            policies,
+            ..Objects::default()
+        };
+        let members = [(PORT.to_owned(), member)].into();
+        let permits = Permits {
+            ports: [PORT.to_owned()].into(),
+            gateway,
+            ..Permits::default()
+        };
+        let (policies, marks) = (objects.resolve(), Marks::new(0));
+        self.enforcement =
+            Enforcement::new(&self.bridge, networks, &policies, &members, &[], &marks)
+                .with_permits(Some(permits))
+                .with_protection(true);
+    }
+
+    fn with_ruleset<T>(&self, work: impl FnOnce(Ruleset<'_>) -> T) -> T {
+        let netfilter = [self.has_br_netfilter; 2];
+        let latch = Latch::new(
+            MacAddr::from_peer(1),
+            netfilter,
+            &self.rules,
+            &self.enforcement,
+        );
+        work(Ruleset {
+            bridge: &self.bridge,
+            filter: Some(&self.filter),
+            rules: &self.rules,
+            enforcement: &self.enforcement,
+            latch: Some(&latch),
+        })
+    }
+
+    /// Writes all parts as a router that has just started would, and lists the result.
+    fn write(&self) -> String {
+        let mut fastpath = fastpath();
+        self.with_ruleset(|ruleset| {
+            let parts = ruleset.parts(Grant::All);
+            fastpath.firewall.converge(&parts).unwrap();
+            assert_eq!(fastpath.firewall.plan(&parts).unwrap(), []);
+        });
+        listing()
+    }
+
+    /// Writes the ruleset as the reconciler does. Returns the components that have failed.
+    fn failures(&self, fastpath: &mut weft_fastpath::Fastpath) -> Vec<Component> {
+        let mut errors = self.with_ruleset(|ruleset| fastpath.firewall.write(ruleset));
+        errors.retain(|_, errors| !errors.is_empty());
+        errors.into_keys().collect()
+    }
+}
+
+fn spoof_check(address: Ipv4Addr) -> SpoofCheck {
+    SpoofCheck {
+        mac: MacAddr::from_ip(address),
+        addresses: [address.into()].into(),
+    }
+}
+
+fn host_port(port: u16) -> HostPort {
+    HostPort {
+        protocol: Protocol::Tcp,
+        address: None,
+        port,
+    }
+}
+
+/// Lists the chains of all tables by name, with the base chains first. It leaves out what differs
+/// between two writes of the same rules: their order, counters, and sets.
+fn listing() -> String {
+    let mut tables = BTreeMap::<String, BTreeSet<(bool, String)>>::new();
+    let shown = run("nft", "--stateless --terse list ruleset");
+    for table in shown.split_terminator("\n}\n") {
+        let (name, body) = table.split_once('\n').unwrap();
+        let chains = body.split("\tchain ").skip(1).map(|chain| {
+            let chain = without_hashes(chain.trim_end());
+            (!chain.contains(" hook "), format!("\tchain {chain}\n"))
+        });
+        tables.insert(name.to_owned(), chains.collect());
+    }
+    let mut text = Vec::new();
+    for (name, chains) in tables {
+        let chains: String = chains.into_iter().map(|(_, chain)| chain).collect();
+        text.push(format!("{name}\n{chains}}}\n"));
+    }
+    text.concat().replace('\t', "  ")
+}
+
+/// Replaces the version of the policies, and the hashes in their names, which follow the compiler.
+fn without_hashes(text: &str) -> String {
+    let is_separator = |c: char| !c.is_ascii_alphanumeric();
+    let words = text.split_inclusive(is_separator).map(|piece| {
+        let word = piece.trim_end_matches(is_separator);
+        if word.len() == 16 && word.chars().all(|c| c.is_ascii_hexdigit()) {
+            piece.replace(word, "HASH")
+        } else if word.starts_with("0x700000") && word != "0x70000000" {
+            piece.replace(word, "VERSION")
+        } else {
+            piece.to_owned()
+        }
+    });
+    words.collect()
+}
+
+fn hosts() -> [(&'static str, Host); 4] {
+    [
+        ("plain", Host::plain()),
+        ("docker", Host::docker()),
+        ("kubernetes", Host::kubernetes()),
+        ("gateway", Host::gateway()),
+    ]
+}
+
+#[test]
+fn each_kind_of_host_has_the_rules_in_its_file() {
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/kernel/rulesets");
+    for (name, host) in hosts() {
+        let listed = Namespace::new().block_on(|| async { host.write() });
+        let file = directory.join(format!("{name}.txt"));
+        if std::env::var_os("WEFT_GOLDEN").is_some() {
+            std::fs::write(&file, &listed).unwrap();
+        }
+        let expected = std::fs::read_to_string(&file).unwrap();
+        let differing = listed.lines().zip(expected.lines()).find(|(a, b)| a != b);
+        assert!(listed == expected, "{name}.txt differs: {differing:#?}");
+    }
+}
+
+#[test]
+fn any_kind_of_host_turns_into_any_other_without_a_trace() {
+    for (name, host) in hosts() {
+        Namespace::new().block_on(|| async {
+            let fresh = host.write();
+            let sets =
+                || BTreeSet::from_iter(run("nft", "--terse list sets").lines().map(str::to_owned));
+            let fresh_sets = sets();
+            for (before, other) in hosts() {
+                other.write();
+                assert!(host.write() == fresh, "from {before} to {name}");
+                assert_eq!(sets(), fresh_sets, "from {before} to {name}");
+            }
+        });
+    }
+}
+
+#[test]
+fn a_rejected_part_keeps_its_last_rules_and_stops_no_other() {
+    Namespace::new().block_on(|| async {
+        let mut fastpath = fastpath();
+        let mut host = Host::kubernetes();
+        let working = host.rules.local_ports;
+        let mut rejected = working.unwrap();
+        rejected.limits.dns = 0;
+
+        host.rules.local_ports = Some(rejected);
+        assert_eq!(host.failures(&mut fastpath), [Component::PortRules]);
+        assert!(listing().contains("jump masquerade/postrouting"));
+        assert!(
+            !fastpath.firewall.has_latch(),
+            "it vouches for missing rules"
+        );
+
+        host.rules.local_ports = working;
+        assert_eq!(host.failures(&mut fastpath), []);
+        let complete = listing();
+        host.rules.local_ports = Some(rejected);
+        assert_eq!(host.failures(&mut fastpath), [Component::PortRules]);
+        assert!(listing() == complete);
+        assert!(fastpath.firewall.has_latch());
+    });
+}
+
+#[test]
+fn a_container_whose_first_policy_cannot_be_written_has_no_permit() {
+    Namespace::new().block_on(|| async {
+        let host = Host::kubernetes();
+        let mut other = Connection::open(pipeline::PACKETS.id(&host.bridge));
+        other.protect(Ownership::Transient).unwrap();
+        let empty = Table::default();
+        other
+            .converge(|found| Table::plan(Some(&empty), found, "", ""))
+            .unwrap();
+
+        let mut fastpath = fastpath();
+        assert!(host.failures(&mut fastpath).contains(&Component::Policies));
+        let permits = run("nft", "list set bridge weft_latch-weft permit/permits");
+        assert!(!permits.contains(PORT), "{permits}");
+    });
+}
