@@ -392,8 +392,7 @@ impl Prerequisites {
     }
 }
 
-/// Returns the value of a sysctl, unless it is acceptable, or cannot be read, like that of a missing
-/// interface.
+/// Returns the value of a sysctl if it is unacceptable. That of a missing interface has none.
 fn wrong_value(setting: &Setting) -> Option<i32> {
     settings::read(&setting.path).filter(|value| !setting.good.contains(value))
 }

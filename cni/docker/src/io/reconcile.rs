@@ -544,9 +544,8 @@ impl Reconciler {
             let mut requests = entry.requests(Instant::now().into_std());
             // The container goes on once its first interface is open, so the others are named
             // before.
-            requests.sort_by_key(|request| {
-                matches!(request, Request::SetNames { id, .. } if self.host.sandboxes().is_first(id))
-            });
+            let is_first = |id: &str| self.host.sandboxes().is_first(id);
+            requests.sort_by_key(|one| matches!(one, Request::SetNames { id, .. } if is_first(id)));
             if !requests.is_empty() {
                 senders.push((at, entry));
                 sequences.push(requests);

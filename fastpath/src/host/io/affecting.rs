@@ -48,8 +48,12 @@ pub(super) async fn affecting(kernel: &Kernel, needs: &Needs) -> Result<Vec<Host
             is_main: message.header.table == RouteHeader::RT_TABLE_MAIN,
         })
     };
-    let ours = route_marks_of(&needs.bridge);
-    let is_ours = |one: &RouteAttribute| matches!(one, RouteAttribute::Priority(metric) if metric & BRIDGE_BITS == ours);
+    let is_ours = |attribute: &RouteAttribute| {
+        let RouteAttribute::Priority(metric) = attribute else {
+            return false;
+        };
+        metric & BRIDGE_BITS == route_marks_of(&needs.bridge)
+    };
     Ok(messages
         .iter()
         .filter(|message| !message.attributes.iter().any(is_ours))
