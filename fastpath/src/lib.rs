@@ -117,6 +117,7 @@ pub use link::fdb::{
 };
 pub use link::io::bridge_netfilter::{check_bridge_netfilter, sees_bridged_packets};
 pub use link::io::fdb::{Dump, KernelEntries};
+pub use link::io::observe::Observed;
 pub use link::plan::{Plan, obstacles, plan};
 pub use names::{BridgeName, PortId};
 pub use native::io::NativePath;

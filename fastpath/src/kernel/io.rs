@@ -25,7 +25,8 @@ use crate::link::container::{AttachedLink, ContainerLink};
 use crate::link::desired::Desired;
 use crate::link::fdb::{Entry, EntryChanges, Fdb};
 use crate::link::io::fdb::KernelEntries;
-use crate::link::io::{apply, attach, observe};
+use crate::link::io::observe::{self, Observed};
+use crate::link::io::{apply, attach};
 use crate::link::plan::{self, Plan, plan};
 use crate::link::{Flag, Link, Owner};
 use crate::names::{BridgeName, PortId, Role};
@@ -177,7 +178,7 @@ impl Fastpath {
     /// # Errors
     /// Fails like [`Self::converge_links`], and if the entries cannot be read.
     pub async fn converge(&mut self, desired: &Desired) -> Result<Converged, Error> {
-        let mut report = self.converge_links(desired).await?;
+        let (mut report, _) = self.converge_links(desired).await?;
         let found = self.entries.dump().await?.finish().await?;
         match self.converge_entries(desired, found).await {
             Ok(changes) => report.changes.entries = changes,
@@ -187,7 +188,7 @@ impl Fastpath {
     }
 
     /// Brings the interfaces to the desired state: observes, plans and applies until the plan is
-    /// empty.
+    /// empty. Also returns that last observation, if all have converged.
     ///
     /// If a VXLAN device cannot be created because its name or UDP port is taken, everything else
     /// still converges: see [`Converged::no_vxlan`].
@@ -197,15 +198,20 @@ impl Fastpath {
     /// that Weft needs. If the kernel rejects a change, returns that error; earlier changes stay in
     /// effect, and the next call continues from there. Returns [`Error::NotConverged`] if the
     /// changes keep being reverted.
-    pub async fn converge_links(&mut self, desired: &Desired) -> Result<Converged, Error> {
+    pub async fn converge_links(
+        &mut self,
+        desired: &Desired,
+    ) -> Result<(Converged, Option<Observed>), Error> {
         self.check_bridge(desired)?;
         let mut report = Converged::default();
         let mut refused: Vec<Change> = Vec::new();
         let mut changes = Vec::new();
         for _ in 0..ROUNDS {
-            let actual = self.observe_links().await?;
-            report.no_vxlan.extend(plan::obstacles(desired, &actual));
-            (changes, _) = plan::link_changes(desired, actual)?;
+            let observed = observe::links(&self.kernel, &self.bridge).await?;
+            report
+                .no_vxlan
+                .extend(plan::obstacles(desired, &observed.actual));
+            (changes, _) = plan::link_changes(desired, observed.actual.clone())?;
             changes.retain(|change| {
                 !refused.contains(change) && !self.is_for_failed_vxlan(change, &report)
             });
@@ -215,7 +221,7 @@ impl Fastpath {
                     announce::announce_bridge(desired);
                 }
                 log_changes(&report.changes.links);
-                return Ok(report);
+                return Ok((report, Some(observed)));
             }
             self.apply_round(&changes, &mut refused, &mut report)
                 .await?;
@@ -234,7 +240,7 @@ impl Fastpath {
             report.no_vxlan.insert(underlay, not_converged.clone());
         }
         log_changes(&report.changes.links);
-        Ok(report)
+        Ok((report, None))
     }
 
     /// Applies one round of interface changes. Optional changes that fail are added to `refused`,
@@ -422,14 +428,19 @@ impl Fastpath {
 
     /// Like [`Self::attached_links`], but looks up each `expected` link that the list lacks.
     /// Containers are detached by the result, and a list alone does not prove that a link is gone.
+    /// The list is read unless it has just been `observed`.
     ///
     /// # Errors
     /// Fails if a netlink request fails or times out.
     pub async fn confirmed_links(
         &self,
         mut expected: BTreeSet<&PortId>,
+        observed: Option<&Observed>,
     ) -> Result<Vec<AttachedLink>, Error> {
-        let mut links = Vec::from_iter(self.attached_links().await?);
+        let mut links = Vec::from_iter(match observed {
+            Some(observed) => self.container_links(observed),
+            None => self.attached_links().await?,
+        });
         for link in &links {
             expected.remove(&link.port);
         }
@@ -439,7 +450,7 @@ impl Fastpath {
         Ok(links)
     }
 
-    fn container_links(&self, observed: &observe::Observed) -> BTreeSet<AttachedLink> {
+    fn container_links(&self, observed: &Observed) -> BTreeSet<AttachedLink> {
         let attached = |(name, link): (&String, &Link)| {
             let Owner::Ours(mark) = &link.owner else {
                 return None;

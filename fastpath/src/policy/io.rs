@@ -72,12 +72,20 @@ impl InterfaceDiscovery {
 
     /// Returns the secondary interfaces of all containers. Addresses inside the containers are
     /// dumped only if `inside` is true, or to pin a new port on Docker's gateway bridge. Without
-    /// `inside`, only the host-side interfaces and the ports on that bridge are returned.
+    /// `inside`, only the host-side interfaces and the ports on that bridge are returned. The host's
+    /// interfaces are read unless they have just been `observed`.
     ///
     /// # Errors
     /// Fails if the interfaces or addresses of the host cannot be dumped.
-    pub async fn scan(&mut self, inside: bool) -> Result<SecondaryInterfaces, Error> {
-        let host = observe::interfaces(&self.kernel).await?;
+    pub async fn scan(
+        &mut self,
+        inside: bool,
+        observed: Option<Observed>,
+    ) -> Result<SecondaryInterfaces, Error> {
+        let host = match observed {
+            Some(observed) => observed,
+            None => observe::interfaces(&self.kernel).await?,
+        };
         self.sole = SoleLinks {
             linked: host.seen.values().filter_map(|one| one.namespace).collect(),
             settling: std::mem::take(&mut self.sole.settling),

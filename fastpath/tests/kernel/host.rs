@@ -158,7 +158,7 @@ fn only_a_plain_attach_or_detach_spares_the_comparison_of_all_interfaces() {
             (link("c2", 2), &routed, false),
             (second, &plain, false),
         ] {
-            fastpath.discovery.scan(true).await.unwrap();
+            fastpath.discovery.scan(true, None).await.unwrap();
             let (netns, netlink) = (namespace.descriptor(), namespace.netlink());
             weft_fastpath::attach(&mut fastpath, &link, netns, netlink)
                 .await

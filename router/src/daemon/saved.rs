@@ -92,7 +92,7 @@ pub(super) async fn restore(
         node.handle_unsaved_start();
     }
 
-    node.handle_other_interfaces(&resources.fastpath.discovery.scan(true).await?);
+    node.handle_other_interfaces(&resources.fastpath.discovery.scan(true, None).await?);
     node.handle_nics(resources.fastpath.vips.nics().await?);
     Ok((node, identity))
 }
@@ -131,7 +131,9 @@ async fn kernel_findings(fastpath: &Fastpath, state: &State) -> anyhow::Result<K
         is_open: fastpath.firewall.is_host_open(),
         is_outward: fastpath.firewall.masquerades_outward(),
         bridge_mac: bridge.and_then(|link| link.mac),
-        links: fastpath.confirmed_links(saved.iter().collect()).await?,
+        links: fastpath
+            .confirmed_links(saved.iter().collect(), None)
+            .await?,
         interfaces: interfaces.into_keys().collect(),
     })
 }

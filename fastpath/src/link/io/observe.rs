@@ -31,8 +31,9 @@ pub(super) const ADDRESS_MARK: AddressProtocol = AddressProtocol::Other(b'w');
 /// The bit of 01:80:c2:00:00:0e in a bridge's `group_fwd_mask`.
 pub(super) const LLDP_GROUP: BridgeGroupFwdMask = BridgeGroupFwdMask::from_bits_retain(1 << 0x0e);
 
-/// The result of observing a namespace.
-pub(crate) struct Observed {
+/// The interfaces of a namespace at one moment. Reading them costs in proportion to the host, so
+/// the steps of one pass share them.
+pub struct Observed {
     /// The state that the planner uses.
     pub(crate) actual: Actual,
     /// The read-only properties of each interface, by name.

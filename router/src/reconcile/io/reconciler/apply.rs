@@ -2,7 +2,8 @@
 
 use weft_api::{Problem, Severity};
 use weft_fastpath::{
-    Component, EntryChanges, Error, Fastpath, Fdb, Latch, Problems, Underlay, UplinkPort, leak_part,
+    Component, EntryChanges, Error, Fastpath, Fdb, Latch, Observed, Problems, Underlay, UplinkPort,
+    leak_part,
 };
 
 use super::{entries, latch, routing, tables};
@@ -82,8 +83,11 @@ pub(super) async fn apply(
     // A link sync also removes the VXLAN device if its source filter is missing, and recreates the
     // device if FDB entries could not be written.
     let mut entries_may_differ = changed.entries;
+    let mut observed = None;
     if changed.links || is_unguarded || lacks_entries {
-        if write_links(fastpath, desired, status).await {
+        let was_changed;
+        (was_changed, observed) = write_links(fastpath, desired, status).await;
+        if was_changed {
             fastpath.native.uplinks_changed();
             entries_may_differ = true;
         }
@@ -106,7 +110,7 @@ pub(super) async fn apply(
     }
     routing::keep_guard(fastpath, desired, changed, &mut status.problems).await;
     correct_arp_caches(fastpath, desired, changed).await;
-    discover_interfaces(fastpath, desired, changed, status).await;
+    discover_interfaces(fastpath, desired, changed, observed, status).await;
     write_native(fastpath, desired, changed, status).await;
     maintain_prerequisites(fastpath, desired, changed, &mut status.problems).await;
     if changed.inner_mtus {
@@ -212,12 +216,12 @@ async fn delete_stale_flows(fastpath: &mut Fastpath, desired: &DesiredKernel) {
 
 /// Compares all interfaces and addresses with the desired state, and corrects the differences.
 /// Returns whether the bridge or an uplink was changed or has recovered, so that it may lack
-/// entries.
+/// entries, and the interfaces if they are as desired.
 async fn write_links(
     fastpath: &mut Fastpath,
     desired: &DesiredKernel,
     status: &mut KernelStatus,
-) -> bool {
+) -> (bool, Option<Observed>) {
     let health = |status: &KernelStatus| {
         let parts = [
             Component::Bridge,
@@ -228,10 +232,11 @@ async fn write_links(
     };
     let before = health(status);
     let no_filter = status.problems.of(Component::SourceFilter).cloned();
-    let result = fastpath
+    let mut result = fastpath
         .converge_links(&desired.interfaces(no_filter.is_none()))
         .await;
-    if let Ok(report) = &result
+    let observed = result.as_mut().ok().and_then(|(_, last)| last.take());
+    if let Ok((report, _)) = &result
         && desired.vni.is_some()
     {
         let no_device = report.no_vxlan.get(&Underlay::V4);
@@ -263,7 +268,7 @@ async fn write_links(
     };
     let was_changed = result
         .iter()
-        .flat_map(|report| &report.changes.links)
+        .flat_map(|(report, _)| &report.changes.links)
         .any(|change| has_entries(change.link()));
     status.problems.set(Component::Bridge, result.err());
     if let Ok(underlay) = fastpath.prerequisites.underlay().await {
@@ -276,8 +281,11 @@ async fn write_links(
         status.trusted_interfaces = interfaces;
     }
     let ports = desired.local.links.ports.keys().collect();
-    status.links = fastpath.confirmed_links(ports).await.ok();
-    was_changed || health(status) != before
+    status.links = fastpath
+        .confirmed_links(ports, observed.as_ref())
+        .await
+        .ok();
+    (was_changed || health(status) != before, observed)
 }
 
 /// Writes the VIPs, and also the routes to the announcers of subnets.
@@ -303,6 +311,7 @@ async fn discover_interfaces(
     fastpath: &mut Fastpath,
     desired: &DesiredKernel,
     changed: &Changed,
+    observed: Option<Observed>,
     status: &mut KernelStatus,
 ) {
     let needs_addresses = needs_inner_addresses(fastpath, desired);
@@ -316,7 +325,7 @@ async fn discover_interfaces(
         discovery.is_due = false;
     }
     if changed.links || is_repeat {
-        match discovery.scan(needs_addresses).await {
+        match discovery.scan(needs_addresses, observed).await {
             Ok(found) => status.others = found,
             Err(error) => {
                 tracing::warn!(%error, "failed to list the containers' non-Weft interfaces")
