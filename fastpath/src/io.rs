@@ -4,6 +4,7 @@
 #[expect(clippy::wildcard_enum_match_arm, reason = "newer kernels send more")]
 pub(crate) mod batch;
 pub(crate) mod bpf;
+mod interrupted;
 pub(crate) mod netlink;
 pub(crate) mod release;
 pub(crate) mod removal;

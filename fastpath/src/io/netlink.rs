@@ -4,16 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::future::{Future, ready};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{Stream, StreamExt, TryStreamExt};
 use libc::NETLINK_ROUTE;
-use netlink_packet_core::{
-    NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
-};
+use netlink_packet_core::{NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
 use netlink_packet_route::RouteNetlinkMessage;
-use netlink_packet_route::link::{LinkAttribute, LinkExtMask, LinkMessage};
+use netlink_packet_route::link::{LinkExtMask, LinkMessage};
 use netlink_sys::AsyncSocket as _;
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
 use rtnetlink::proto::NetlinkProtoError;
@@ -122,37 +121,18 @@ impl Kernel {
         message: RouteNetlinkMessage,
         flags: u16,
     ) -> Result<Vec<RouteNetlinkMessage>, rtnetlink::Error> {
-        match self.exchange(message, flags).await? {
-            (replies, true) => Ok(replies),
-            (_, false) => Err(rtnetlink::Error::IncompleteDump),
-        }
-    }
-
-    /// Returns all replies to a request, and whether they came without interruption. The requests
-    /// of `rtnetlink` stop at an interruption instead.
-    async fn exchange(
-        &self,
-        message: RouteNetlinkMessage,
-        flags: u16,
-    ) -> Result<(Vec<RouteNetlinkMessage>, bool), rtnetlink::Error> {
         let mut request = NetlinkMessage::from(message);
         request.header.flags = NLM_F_REQUEST | flags;
-        let answers = self.handle.request(request)?;
-        let mut answers = answers.filter(|answer| ready(is_readable(answer)));
+        let mut answers = pin!(readable(self.handle.request(request)?));
         let mut found = Vec::new();
-        let mut is_complete = true;
         while let Some(answer) = answers.try_next().await? {
-            is_complete &= answer.header.flags & NLM_F_DUMP_INTR == 0;
             match answer.payload {
                 NetlinkPayload::InnerMessage(inner) => found.push(inner),
-                NetlinkPayload::Error(error) if !error.is_ack() => {
-                    return Err(rtnetlink::Error::NetlinkError(error));
-                }
-                NetlinkPayload::Done(done) => is_complete &= done.code.unwrap_or_default() >= 0,
+                NetlinkPayload::Error(error) => return Err(rtnetlink::Error::NetlinkError(error)),
                 _ => {}
             }
         }
-        Ok((found, is_complete))
+        Ok(found)
     }
 
     /// Lists all interfaces. If every dump is interrupted, it looks up those that the last one
@@ -180,17 +160,22 @@ impl Kernel {
 
     /// Returns the interfaces of one dump by their index, and whether it ran without interruption.
     async fn dump_links(&self) -> Result<(BTreeMap<u32, LinkMessage>, bool), rtnetlink::Error> {
-        let mut query = LinkMessage::default();
-        query
-            .attributes
-            .push(LinkAttribute::ExtMask(LinkExtMask::SkipStats));
-        let request = RouteNetlinkMessage::GetLink(query);
-        let (rows, is_complete) = self.exchange(request, NLM_F_DUMP).await?;
-        let links = rows.into_iter().filter_map(|row| match row {
-            RouteNetlinkMessage::NewLink(link) => Some((link.header.index, link)),
-            _ => None,
-        });
-        Ok((links.collect(), is_complete))
+        let mut links = BTreeMap::new();
+        let family = netlink_packet_route::AddressFamily::Unspec;
+        let request = self
+            .handle
+            .link()
+            .dump()
+            .set_filter_mask(family, LinkExtMask::SkipStats);
+        let mut rows = pin!(readable(request.execute()));
+        while let Some(row) = rows.next().await {
+            if matches!(row, Err(rtnetlink::Error::IncompleteDump)) {
+                return Ok((links, false));
+            }
+            let link = row?;
+            links.insert(link.header.index, link);
+        }
+        Ok((links, true))
     }
 
     /// Looks up an interface by its index; None if there is none.
@@ -239,20 +224,22 @@ pub(crate) async fn all<T, S: Stream<Item = Result<T, rtnetlink::Error>>>(
     operation: &'static str,
     dump: impl Fn() -> S,
 ) -> Result<Vec<T>, Error> {
-    retry_while_busy(object, operation, || {
-        dump().filter(|row| ready(is_readable(row))).try_collect()
-    })
-    .await
+    retry_while_busy(object, operation, || readable(dump()).try_collect()).await
 }
 
-/// Whether a reply could be decoded. One odd object of another program must not fail a whole dump.
-fn is_readable<T>(reply: &Result<T, rtnetlink::Error>) -> bool {
+/// Leaves out the replies that cannot be decoded, so that one odd object of another program does
+/// not fail a whole dump.
+fn readable<T, S: Stream<Item = Result<T, rtnetlink::Error>>>(
+    replies: S,
+) -> impl Stream<Item = S::Item> {
     use rtnetlink::Error::NetlinkProtoError as Protocol;
-    let Err(Protocol(NetlinkProtoError::MalformedMessage { error, .. })) = reply else {
-        return true;
-    };
-    tracing::debug!(%error, "skipping an unreadable netlink message");
-    false
+    replies.filter(|reply| {
+        let Err(Protocol(NetlinkProtoError::MalformedMessage { error, .. })) = reply else {
+            return ready(true);
+        };
+        tracing::debug!(%error, "skipping an unreadable netlink message");
+        ready(false)
+    })
 }
 
 /// Retries a request while the kernel returns `EBUSY`, and repeats a dump that it has interrupted.
@@ -296,7 +283,6 @@ pub(crate) fn named(name: &str) -> LinkMessageBuilder<LinkUnspec> {
 #[cfg(test)]
 mod tests {
     use std::cell::Cell;
-    use std::pin::pin;
     use std::process::Command;
 
     use futures_util::{FutureExt as _, stream};

@@ -5,11 +5,13 @@
 //! transient errors. If they persist, the request is dropped like a lost datagram, and the caller
 //! retries after its timeout.
 
+use std::cell::RefCell;
 use std::io;
 use std::task::{Context, Poll, ready};
 
 use netlink_sys::{AsyncSocket, Socket, SocketAddr, TokioSocket};
 
+use super::interrupted::Interruptions;
 use crate::error::TEMPORARY;
 
 /// The maximum number of attempts for one system call.
@@ -18,6 +20,7 @@ const ATTEMPTS: usize = 8;
 /// An async netlink socket that retries transient errors.
 pub(super) struct Retrying {
     socket: TokioSocket,
+    interruptions: RefCell<Interruptions>,
 }
 
 /// Whether an error is transient, so that retrying the call may succeed.
@@ -56,7 +59,10 @@ impl AsyncSocket for Retrying {
     }
 
     fn from_socket(socket: Socket) -> io::Result<Self> {
-        TokioSocket::from_socket(socket).map(|socket| Self { socket })
+        Ok(Self {
+            socket: TokioSocket::from_socket(socket)?,
+            interruptions: RefCell::default(),
+        })
     }
 
     fn poll_send(&self, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
@@ -89,8 +95,11 @@ impl AsyncSocket for Retrying {
     }
 
     fn poll_recv_from_full(&self, cx: &mut Context<'_>) -> Poll<io::Result<(Vec<u8>, SocketAddr)>> {
-        until_done(|| self.socket.poll_recv_from_full(cx))
-            .map(|read| read.unwrap_or_else(|| Err(overrun())))
+        // This is the method with which `netlink-proto` reads.
+        let read = ready!(until_done(|| self.socket.poll_recv_from_full(cx)));
+        let (mut datagram, sender) = read.unwrap_or_else(|| Err(overrun()))?;
+        self.interruptions.borrow_mut().defer(&mut datagram);
+        Poll::Ready(Ok((datagram, sender)))
     }
 }
 
