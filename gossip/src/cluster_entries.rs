@@ -114,6 +114,9 @@ pub struct ClusterEntries {
 }
 
 impl ClusterEntries {
+    /// The most that all entries together may take, in bytes.
+    pub const SIZE_LIMIT: usize = SIZE_LIMIT;
+
     /// Restores the saved cluster entries. They stay in force, with or without a trusted signature.
     pub(crate) fn new(
         scheme: Scheme,

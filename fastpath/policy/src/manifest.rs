@@ -57,28 +57,48 @@ pub struct ManifestError {
 }
 
 impl Manifest {
-    /// Adds the policies among `documents`. Those without a namespace get `namespace`, or else
-    /// `default`.
+    /// Adds the policies of the document with this number. Those without a namespace get
+    /// `namespace`, or else `default`.
     ///
     /// # Errors
     /// The Kubernetes API would reject a policy, a policy cannot mean on plain hosts what it means
     /// in Kubernetes, or it names another namespace than `namespace`.
-    pub fn extend(
+    pub fn add_document(
         &mut self,
-        documents: &[Value],
+        number: usize,
+        document: &Value,
         namespace: Option<&str>,
     ) -> Result<(), ManifestError> {
-        for (number, document) in (1..).zip(documents) {
-            // An empty YAML document, as after a trailing `---`, is null.
-            if document.is_null() {
-                continue;
-            }
-            self.add(document, &format!("document {number}"), None, namespace)?;
+        // An empty YAML document, as after a trailing `---`, is null.
+        if document.is_null() {
+            return Ok(());
         }
-        Ok(())
+        self.add(document, &format!("document {number}"), None, namespace)
     }
 
-    /// Returns the document from which [`Self::extend`] and `kubectl apply` read these policies.
+    /// The same for one item of the document `list`, which has been added without its items. It
+    /// does nothing if that is no list.
+    ///
+    /// # Errors
+    /// As [`Self::add_document`].
+    pub fn add_item(
+        &mut self,
+        (number, list): (usize, &Value),
+        (item_number, item): (usize, &Value),
+        namespace: Option<&str>,
+    ) -> Result<(), ManifestError> {
+        let Ok((version, kind)) = type_of(&Field::root(list), None) else {
+            return Ok(());
+        };
+        let Some(item_kind) = kind.strip_suffix("List") else {
+            return Ok(());
+        };
+        let of_list = Some((version, item_kind)).filter(|_| !item_kind.is_empty());
+        let position = format!("document {number}, item {item_number}");
+        self.add(item, &position, of_list, namespace)
+    }
+
+    /// Returns the document from which [`Self::add_document`] and `kubectl apply` read these policies.
     pub fn export(policies: &[Object]) -> Value {
         let item = |policy: &Object| {
             let (version, metadata) = match policy.kind {

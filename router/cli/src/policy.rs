@@ -1,12 +1,13 @@
 //! `weft policy`: applies, removes, exports, lists and tests network policies.
 
+mod document;
 mod file;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use anyhow::Context as _;
 use weft_api::{DeniedConnection, PolicyView, Request, Response};
-use weft_policy::{Kind, Manifest, Object, namespace_name};
+use weft_policy::{Manifest, Object, namespace_name};
 
 use super::args::{PolicyCommand, Signing};
 use super::{Context, cluster_entry, error::CliError, table::Table};
@@ -176,31 +177,25 @@ impl Applied {
 /// Each policy of a file replaces the one with its namespace and name, as with `kubectl apply`.
 fn apply(
     context: &mut Context<'_>,
-    file::Input {
-        manifest,
-        mut notes,
-    }: file::Input,
+    input: file::Input,
     prunes: bool,
     signing: &Signing,
 ) -> Result<ExitCode, CliError> {
     let mut change = Change::new();
     if prunes {
         let applied = Applied::fetch(context)?;
-        let scope = |policy: &Object| match policy.kind {
-            Kind::NetworkPolicy => AppliedPolicy::id_of(&policy.namespace, ""),
-            Kind::ClusterNetworkPolicy => AppliedPolicy::CLUSTER_PREFIX.to_owned(),
-        };
-        let scopes: BTreeSet<String> = manifest.policies.iter().map(scope).collect();
         // The policies of the files overwrite their tombstones below.
-        for scope in scopes {
-            change.extend(applied.remove_prefixed(&scope));
+        for scope in &input.scopes {
+            change.extend(applied.remove_prefixed(scope));
         }
     }
-    for policy in &manifest.policies {
-        change.insert(AppliedPolicy::id(policy), Some(policy.into()));
-    }
-    notes.extend(manifest.notes());
-    submit(context, change, notes, signing)
+    change.extend(
+        input
+            .policies
+            .into_iter()
+            .map(|(id, policy)| (id, Some(policy))),
+    );
+    submit(context, change, input.notes, signing)
 }
 
 /// Makes a change, waits briefly for the other hosts, and prints the result with the `notes`.

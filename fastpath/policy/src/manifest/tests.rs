@@ -6,7 +6,9 @@ use super::*;
 
 fn manifest_of(documents: &[Value], namespace: Option<&str>) -> Result<Manifest, ManifestError> {
     let mut manifest = Manifest::default();
-    manifest.extend(documents, namespace)?;
+    for (number, document) in (1..).zip(documents) {
+        manifest.add_document(number, document, namespace)?;
+    }
     Ok(manifest)
 }
 

@@ -1,8 +1,8 @@
 //! Tries whether the kernel has an option.
 //!
-//! Each request is invalid, so it creates nothing. The kernel first looks up its kind, and loads the
-//! module as for a real one. So it answers `EINVAL` if it has the option, and otherwise `ENOENT` or
-//! `EOPNOTSUPP`.
+//! Each request is invalid, so it creates nothing. The kernel first looks up its kind, and loads
+//! the module as for a real one. So it answers `EINVAL` if it has the option, and otherwise
+//! `ENOENT` or `EOPNOTSUPP`.
 
 use std::io;
 use std::os::fd::OwnedFd;

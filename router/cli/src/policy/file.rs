@@ -7,15 +7,19 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use serde_json::{Value, value::RawValue};
 use serde_saphyr::Error;
-use weft_policy::Manifest;
+use weft_gossip::ClusterEntries;
+use weft_policy::{Kind, Manifest};
 use weft_program::file::{read_argument, remark};
+use weft_router::policy::entries::AppliedPolicy;
+
+use super::document::{Document, TOO_LARGE};
 
 /// The maximum size of a file, in bytes. It takes the export of a cluster that is full of policies.
-const SIZE_LIMIT: usize = 32 << 20;
+pub(super) const SIZE_LIMIT: usize = 32 << 20;
 /// The limits on a YAML file. The parser's defaults are too low for the manifest of a large
-/// application.
+/// application. A cluster that is full of policies has about a million nodes.
 const DOCUMENT_LIMIT: usize = 100_000;
-const NODE_LIMIT: usize = 5_000_000;
+const NODE_LIMIT: usize = 1_200_000;
 
 /// The files of a directory that are read, as with `kubectl apply`.
 const EXTENSIONS: [&str; 3] = ["json", "yaml", "yml"];
@@ -26,9 +30,54 @@ const NO_POLICY: &str =
 /// What the arguments of `weft policy apply` contain.
 #[derive(Debug, Default)]
 pub(super) struct Input {
-    pub(super) manifest: Manifest,
-    /// Messages about what a directory has besides policy files.
+    /// The cluster entries with their IDs, in the order of the files.
+    pub(super) policies: Vec<(String, AppliedPolicy)>,
+    /// The starts of the IDs that `--prune` deletes.
+    pub(super) scopes: BTreeSet<String>,
+    /// Messages about the files and the objects that are not applied.
     pub(super) notes: Vec<String>,
+    /// The total size of the policies, in bytes.
+    size: usize,
+    manifest: Manifest,
+}
+
+impl Input {
+    fn add(
+        &mut self,
+        number: usize,
+        Document { root, items }: &Document,
+        namespace: Option<&str>,
+    ) -> anyhow::Result<()> {
+        self.manifest.add_document(number, root, namespace)?;
+        self.encode()?;
+        for (item_number, item) in (1..).zip(items) {
+            let item = (item_number, &serde_json::from_str(item)?);
+            self.manifest.add_item((number, root), item, namespace)?;
+            self.encode()?;
+        }
+        Ok(())
+    }
+
+    /// Turns the manifest's new policies into entries, which take far less memory.
+    fn encode(&mut self) -> anyhow::Result<()> {
+        for policy in self.manifest.policies.drain(..) {
+            let id = AppliedPolicy::id(&policy);
+            let entry = AppliedPolicy::from(&policy);
+            self.size += id.len() + entry.0.len();
+            anyhow::ensure!(
+                self.size <= ClusterEntries::SIZE_LIMIT,
+                "with {id}, the policies exceed the {} MiB that a cluster holds; merge or remove \
+                 some",
+                ClusterEntries::SIZE_LIMIT >> 20
+            );
+            self.scopes.insert(match policy.kind {
+                Kind::NetworkPolicy => AppliedPolicy::id_of(&policy.namespace, ""),
+                Kind::ClusterNetworkPolicy => AppliedPolicy::CLUSTER_PREFIX.to_owned(),
+            });
+            self.policies.push((id, entry));
+        }
+        Ok(())
+    }
 }
 
 /// Reads the policies of files and directories; `-` is stdin. Those without a namespace get
@@ -72,19 +121,22 @@ pub(super) fn read(
         let text = read_argument(file, SIZE_LIMIT)
             .with_context(|| format!("cannot read {}", shown(file)))?;
         let name = || shown(file) + remark(&text);
-        let documents = documents(&text).with_context(name)?;
+        let mut is_empty = true;
+        let add = |number, document: Document| {
+            is_empty &= document.root.is_null();
+            has_empty_export |= document.root == Manifest::export(&[]) && document.items.is_empty();
+            input.add(number, &document, namespace)
+        };
+        for_each_document(&text, add).with_context(name)?;
         // A failed command produces nothing, and `--prune` would delete its policies. Without
         // it, a file in a directory may have only comments.
-        let is_empty = documents.iter().all(Value::is_null);
         if is_empty && (prunes || paths.contains(file) || text.trim().is_empty()) {
             anyhow::bail!("{}: {NO_POLICY}", shown(file));
         }
-        let added = input.manifest.extend(&documents, namespace);
-        added.with_context(name)?;
-        has_empty_export |= documents == [Manifest::export(&[])];
     }
+    input.notes.extend(input.manifest.notes());
     // The output of `weft policy export` for a cluster without policies is no mistake.
-    if input.manifest.policies.is_empty() && !has_empty_export {
+    if input.policies.is_empty() && !has_empty_export {
         let all: Vec<String> = paths.iter().map(|path| shown(path)).collect();
         anyhow::bail!("{}: {NO_POLICY}", all.join(", "));
     }
@@ -105,7 +157,10 @@ pub(super) fn to_yaml(document: &Value) -> anyhow::Result<String> {
 
 /// Splits a file into its documents. Several JSON objects in a row, as `jq` prints them, are not
 /// valid YAML, but each one is. So JSON has the same limits, and no key twice either.
-fn documents(text: &str) -> anyhow::Result<Vec<Value>> {
+fn for_each_document(
+    text: &str,
+    mut handle: impl FnMut(usize, Document) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
     let json = serde_json::Deserializer::from_str(text).into_iter();
     let objects = json.map(|object| object.map(RawValue::get));
     let yaml = objects
@@ -120,26 +175,32 @@ fn documents(text: &str) -> anyhow::Result<Vec<Value>> {
         },
         with_snippet: false,
     };
-    let parsed = serde_saphyr::from_multiple_with_options(yaml.as_deref().unwrap_or(text), options);
-    parsed.map_err(|error| {
-        let cause = if let Error::AliasError { error, .. } = &error {
-            error
-        } else {
-            &error
-        };
-        let reason = if matches!(
-            cause,
-            Error::Budget { .. } | Error::AliasReplayLimitExceeded { .. }
-        ) {
-            "too large or too deeply nested; split it"
-        } else if text.contains("{{") {
-            "not valid YAML; if this is a template, render it first"
-        } else {
-            "not valid YAML"
-        };
-        // The error's sources repeat its text.
-        anyhow::anyhow!("{reason}: {error}")
-    })
+    let parsed = serde_saphyr::iter_from_str_with_options(yaml.as_deref().unwrap_or(text), options);
+    for (number, document) in (1..).zip(parsed) {
+        handle(number, document.map_err(|error| explain(&error, text))?)?;
+    }
+    Ok(())
+}
+
+fn explain(error: &Error, text: &str) -> anyhow::Error {
+    let cause = if let Error::AliasError { error, .. } = error {
+        error
+    } else {
+        error
+    };
+    let exceeds_budget = matches!(
+        cause,
+        Error::Budget { .. } | Error::AliasReplayLimitExceeded { .. }
+    );
+    let reason = if exceeds_budget || error.to_string().contains(TOO_LARGE) {
+        "too large or too deeply nested; split it"
+    } else if text.contains("{{") {
+        "not valid YAML; if this is a template, render it first"
+    } else {
+        "not valid YAML"
+    };
+    // The error's sources repeat its text.
+    anyhow::anyhow!("{reason}: {error}")
 }
 
 #[cfg(test)]
@@ -177,8 +238,55 @@ spec:
         read(&paths, namespace, false)
     }
 
-    fn parse(text: &str, namespace: Option<&str>) -> anyhow::Result<Manifest> {
-        Ok(read_among(&[("file", text)], &["file"], namespace)?.manifest)
+    fn objects(input: &Input) -> Vec<weft_policy::Object> {
+        let entries = input.policies.iter();
+        entries
+            .map(|(_, entry)| serde_json::from_str(&entry.0).unwrap())
+            .collect()
+    }
+
+    fn parse(text: &str, namespace: Option<&str>) -> anyhow::Result<Vec<weft_policy::Object>> {
+        Ok(objects(&read_among(
+            &[("file", text)],
+            &["file"],
+            namespace,
+        )?))
+    }
+
+    fn documents(text: &str) -> anyhow::Result<Vec<Value>> {
+        let mut all = Vec::new();
+        for_each_document(text, |_, document| {
+            all.push(document.root);
+            Ok(())
+        })?;
+        Ok(all)
+    }
+
+    #[test]
+    fn reading_stops_at_the_object_that_exceeds_a_limit() {
+        let blocks = vec![r#"{"ipBlock": {"cidr": "10.0.0.0/8"}}"#; 45_000].join(",");
+        let spec = format!(r#""spec": {{"ingress": [{{"from": [{blocks}]}}]}}"#);
+        let huge = JSON.replacen('{', &format!("{{{spec}, "), 1);
+        let error = format!(
+            "{:#}",
+            parse(&format!("{huge}\n---\n{{{{"), None).unwrap_err()
+        );
+        assert!(error.contains("too large"), "{error}");
+
+        let mut input = Input {
+            size: ClusterEntries::SIZE_LIMIT - 150,
+            ..Input::default()
+        };
+        let list = format!(
+            r#"{{"apiVersion": "v1", "items": [{JSON}, {}, 1], "kind": "List"}}"#,
+            JSON.replace("db", "web")
+        );
+        let added = for_each_document(&list, |number, list| input.add(number, &list, None));
+        let error = added.unwrap_err().to_string();
+        assert!(
+            error.starts_with("with default/web, the policies exceed"),
+            "{error}"
+        );
     }
 
     #[test]
@@ -197,13 +305,13 @@ spec:
             ("generated/db.yaml", "\n"),
         ];
         let input = read_among(&files, &["cache", "app", "app/web.yml"], None).unwrap();
-        let names = input.manifest.policies.iter().map(|one| one.name.as_str());
+        let names = objects(&input).into_iter().map(|one| one.name);
         assert_eq!(Vec::from_iter(names), ["db", "web", "cache"]);
-        assert_eq!(input.manifest.notes(), ["skipped 1 of kind Pod"]);
-        let [file, directory] = &input.notes[..] else {
+        let [file, directory, pod] = &input.notes[..] else {
             panic!("{:?}", input.notes);
         };
         assert!(file.contains("app/README.md") && directory.ends_with("app/old"));
+        assert_eq!(pod, "skipped 1 of kind Pod");
 
         for (paths, expected) in [
             (["app", "app/old"], "web.yml: NetworkPolicy web"),
@@ -260,7 +368,7 @@ spec:
         ];
         for (clean, changes) in [(yaml, &of_yaml[..]), (json, &of_json)] {
             variants::check(&clean, changes, |path| {
-                Ok(read(&[path.to_owned()], None, true)?.manifest)
+                Ok(objects(&read(&[path.to_owned()], None, true)?))
             });
         }
     }
@@ -285,7 +393,6 @@ spec:
         ] {
             let names: Vec<String> = parse(&text, None)
                 .unwrap()
-                .policies
                 .into_iter()
                 .map(|one| one.name)
                 .collect();
@@ -310,10 +417,10 @@ spec:
         };
         let words = "web yes n off true null 1 007 1.10 1e3 0x1f 0o7 0b1 1_000 nan inf 2024-05-01";
         let mut policies: Vec<_> = words.split(' ').map(policy).collect();
-        policies.extend(parse(JSON, None).unwrap().policies);
+        policies.extend(parse(JSON, None).unwrap());
         for policies in [policies, Vec::new()] {
             let yaml = to_yaml(&Manifest::export(&policies)).unwrap();
-            assert_eq!(parse(&yaml, None).unwrap().policies, policies, "{yaml}");
+            assert_eq!(parse(&yaml, None).unwrap(), policies, "{yaml}");
         }
     }
 
