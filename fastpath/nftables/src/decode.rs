@@ -2,8 +2,8 @@
 //!
 //! The kernel dumps a rule as it was written, expression by expression. An expression that `encode`
 //! would not produce (for example, with a different register or operator) decodes as `Other`, so
-//! the rule differs from any desired rule. `Reject` is an exception: Weft never writes it, but
-//! must recognise it in the rules of other firewalls.
+//! the rule differs from any desired rule. `Reject` is an exception: it stands for every kind
+//! of rejection, also in the rules of other firewalls.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -217,6 +217,8 @@ fn expression(part: &[u8]) -> Expression {
         "fwd" => fwd(data),
         "hash" => ifindex(data),
         "fib" => fib(data),
+        "socket" => (number(data, NFTA_SOCKET_KEY) == Some(NFT_SOCKET_WILDCARD))
+            .then_some(Expression::SocketWildcard),
         "nat" => nat::decode(data),
         "ct" => ct(data).or_else(|| ct_address(data)),
         "bitwise" => mask(data),

@@ -520,9 +520,15 @@ fn expression(into: &mut Attributes<'_>, part: &Expression) {
             data.number(NFTA_MASQ_REG_PROTO_MAX, NFT_REG_3);
         }),
         Expression::Established => named("match", &established),
-        // `Reject` and `Other` come only from decoding. No desired table contains them, so they are
-        // not fully encoded.
-        Expression::Reject => named("reject", &|_| {}),
+        Expression::SocketWildcard => named("socket", &|data| {
+            data.number(NFTA_SOCKET_KEY, NFT_SOCKET_WILDCARD);
+            data.number(NFTA_SOCKET_DREG, NFT_REG_1);
+        }),
+        Expression::Reject => named("reject", &|data| {
+            data.number(NFTA_REJECT_TYPE, NFT_REJECT_ICMP_UNREACH);
+            data.put(NFTA_REJECT_ICMP_CODE, &[ICMP_PORT_UNREACH]);
+        }),
+        // It comes only from decoding. No desired table contains it, so it is not fully encoded.
         Expression::Other(name) => named(name, &|_| {}),
     }
 }

@@ -225,6 +225,9 @@ pub enum Expression {
     /// Loads the ifindex of the input interface if the route to the source leaves there, and else 0
     /// (`fib saddr . iif oif`).
     ReversePath,
+    /// Loads 1 if the socket for the packet is bound to all addresses, and else 0
+    /// (`socket wildcard`). The rule ends if there is no socket.
+    SocketWildcard,
     /// Loads a field of the packet's conntrack entry (`ct`).
     Ct(CtKey),
     /// Loads the source address of the original or the reply tuple of the conntrack entry.
@@ -300,7 +303,7 @@ pub enum Expression {
     Counter,
     /// Drops the packet. This verdict is final.
     Drop,
-    /// Drops the packet and notifies the sender. Only decoded from foreign rules, never written.
+    /// Drops the packet and notifies the sender. It is written as ICMP's "port unreachable".
     Reject,
     /// Accepts the packet in this table. Other tables may still drop it.
     Accept,

@@ -107,6 +107,18 @@ impl RuleBuilder {
         self.ne(META_MARK, mark)
     }
 
+    /// `socket wildcard <= 1`: a local socket would receive the packet.
+    pub fn has_socket(self) -> Self {
+        self.push(Expression::SocketWildcard)
+            .push(Expression::AtMost(vec![1]))
+    }
+
+    /// `socket wildcard 1`: a socket that is bound to all addresses would receive the packet.
+    pub fn has_wildcard_socket(self) -> Self {
+        self.push(Expression::SocketWildcard)
+            .push(Expression::Is(vec![1]))
+    }
+
     /// `numgen inc mod <count> 0`: one in every `count` packets that get this far.
     pub fn one_in(self, count: u32) -> Self {
         self.push(Expression::RoundRobin(count))

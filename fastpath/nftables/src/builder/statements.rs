@@ -97,6 +97,11 @@ impl RuleBuilder {
         self.push(Expression::Drop).build()
     }
 
+    /// `reject with icmp port-unreachable`, for IPv4.
+    pub fn reject(self) -> Rule {
+        self.push(Expression::Reject).build()
+    }
+
     /// `jump <chain>`, which returns to the next rule.
     pub fn jump(self, chain: &str) -> Rule {
         self.push(Expression::Jump(chain.to_owned())).build()
