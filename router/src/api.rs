@@ -121,6 +121,7 @@ impl Call {
                 | Request::Metrics
                 | Request::Health
                 | Request::DockerHost
+                | Request::DockerMembers { .. }
                 | Request::DockerAttachments
                 | Request::DockerNamespaces
                 | Request::DockerPorts
@@ -130,6 +131,11 @@ impl Call {
                 | Request::PolicyDrops
                 | Request::PolicyShow
         )
+    }
+
+    /// Whether the call waits for a change of the containers, and so needs no timer for a retry.
+    pub(crate) fn is_watch(&self) -> bool {
+        matches!(self.request, Request::DockerMembers { .. })
     }
 
     /// Whether the later `request` undoes this call, as a detach undoes an attach.

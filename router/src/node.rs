@@ -480,7 +480,11 @@ impl Node {
         let is_transient = matches!(failure, Failure::NotYet(_) | Failure::IpamNotReady(_));
         let deadline = call.since + call.request.timeout();
         if is_transient && now < deadline && self.waiting.len() < CALL_LIMIT {
-            let retry_at = deadline.min(now + RETRY_INTERVAL);
+            let retry_at = if call.is_watch() {
+                deadline
+            } else {
+                deadline.min(now + RETRY_INTERVAL)
+            };
             self.waiting.push((call, retry_at));
         } else {
             let error = self.explain(&call, failure, now);
@@ -711,6 +715,9 @@ impl Node {
             self.update_names_and_rules(now);
         }
 
+        for (call, _) in Vec::from_iter(self.waiting.extract_if(.., |(call, _)| call.is_watch())) {
+            self.attempt(call, now);
+        }
         self.send_update();
         self.outputs.extend(self.connects.drain(..));
         let network = &self.peers.network;

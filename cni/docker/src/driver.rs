@@ -17,7 +17,8 @@ mod endpoint;
 
 use std::net::Ipv4Addr;
 use std::ops::DerefMut;
-use std::time::Duration;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 use ipnet::{IpNet, Ipv4Net};
 use serde::Deserialize;
@@ -27,11 +28,13 @@ use weft_api::{
     StoppedContainer,
 };
 
-use crate::messages::{CreateNetwork, DeleteNetwork, NetworkPool, RequestPool};
+use crate::messages::{CreateNetwork, DeleteNetwork, NetworkPool, ReleasePool, RequestPool};
 use crate::networks::Network;
 use crate::pool::{ANY_SUBNET, Pool, PoolUse};
-use crate::sandboxes::{Sandboxes, Setup};
+use crate::routing::Tracker;
+use crate::sandboxes::{Link, Sandboxes, Setup};
 use address::{release_address, request_address};
+pub(crate) use endpoint::registration;
 use endpoint::{create_endpoint, delete_endpoint, join, leave};
 
 /// The name of the address space of Weft's IPAM driver. The network driver rejects pools from any
@@ -72,7 +75,8 @@ pub(crate) trait System {
         timeout: Duration,
     ) -> Result<Vec<IpNet>, ApiError>;
 
-    /// Returns those of these containers that Docker is starting.
+    /// Returns those of these containers that Docker is starting, or replacing with one that it is
+    /// starting.
     fn starting(&self, stopped: Vec<StoppedContainer>) -> Vec<StoppedContainer>;
 
     /// Asks Docker about a network; `None` if it does not answer.
@@ -81,6 +85,18 @@ pub(crate) trait System {
     /// Whether Docker has given a sandbox an interface in the subnet of `address`; `None` if the
     /// sandbox does not exist yet.
     fn has_subnet_of(&self, sandbox: &str, address: IpNet) -> Option<bool>;
+
+    /// Creates Docker's gateway bridge if Docker cannot. If that fails too, Docker says why.
+    fn provide_gateway_bridge(&self);
+
+    /// Lets Docker add an interface to a sandbox that has another in its subnet.
+    fn make_room(&self, sandbox: &str, link: &Link) -> Result<(), String>;
+
+    /// Returns the paths at which a sandbox may be found, its key first.
+    fn paths(&self, sandbox: &str) -> Vec<PathBuf>;
+
+    /// Reads or changes the record of the containers' connections. `work` also gets the time.
+    fn track<T>(&self, work: impl FnOnce(&mut Tracker, Instant) -> T) -> T;
 
     /// Sets up a sandbox that exists.
     fn set_up(&self, sandbox: &str, setup: &Setup) -> Result<(), String>;
@@ -119,7 +135,9 @@ pub(crate) fn answer(method: &str, body: &[u8], system: &impl System) -> Option<
         "IpamDriver.ReleaseAddress" => {
             parse(body).and_then(|request| release_address(&request, system))
         }
-        "NetworkDriver.CreateNetwork" => parse(body).and_then(|request| create_network(&request)),
+        "NetworkDriver.CreateNetwork" => {
+            parse(body).and_then(|request| create_network(&request, system))
+        }
         "NetworkDriver.CreateEndpoint" => {
             parse(body).and_then(|request| create_endpoint(&request, system))
         }
@@ -132,9 +150,12 @@ pub(crate) fn answer(method: &str, body: &[u8], system: &impl System) -> Option<
             system.pools().handle_deleted(short(&request.network));
             json!({})
         }),
+        "IpamDriver.ReleasePool" => parse(body).map(|request: ReleasePool| {
+            system.pools().handle_released(&request.pool);
+            json!({})
+        }),
         // These methods need no action.
-        "IpamDriver.ReleasePool"
-        | "NetworkDriver.EndpointOperInfo"
+        "NetworkDriver.EndpointOperInfo"
         | "NetworkDriver.DiscoverNew"
         | "NetworkDriver.DiscoverDelete" => Ok(json!({})),
         _ => return None,
@@ -165,6 +186,7 @@ fn request_pool(request: &RequestPool, system: &impl System) -> Answer {
         .range
         .ok_or("IPAM is disabled on this router (--range none)")?;
     let pool = Pool::new(&request.subnet, &request.ip_range, range, system.random())?;
+    system.pools().handle_requested(pool);
 
     // Docker reserves a gateway address on each host. Report the subnet's network address as the
     // gateway, so that no usable address is wasted.
@@ -179,7 +201,7 @@ fn request_pool(request: &RequestPool, system: &impl System) -> Answer {
     Ok(json!({"PoolID": pool.to_string(), "Pool": shown, "Data": data}))
 }
 
-fn create_network(request: &CreateNetwork) -> Answer {
+fn create_network(request: &CreateNetwork, system: &impl System) -> Answer {
     let pools = request.pools.as_deref().unwrap_or_default();
     if pools.is_empty() || pools.iter().any(|pool| pool.space != ADDRESS_SPACE) {
         return Err(
@@ -205,6 +227,7 @@ fn create_network(request: &CreateNetwork) -> Answer {
              router's bridge, whose MTU `weft init --mtu` sets"
         ));
     }
+    system.pools().handle_created(short(&request.network));
     Ok(json!({}))
 }
 

@@ -13,6 +13,7 @@ use crate::dns::Resolver;
 use crate::driver::short;
 use crate::members::{Container, Neighbours};
 use crate::networks::Networks;
+use crate::routing::{self, Connections};
 use crate::sandboxes::{Link, Setup};
 
 /// A container that Docker has described.
@@ -45,6 +46,7 @@ pub(crate) struct Sandbox {
     /// Where the namespace may be found.
     pub(crate) paths: [PathBuf; 2],
     pub(crate) links: Vec<Link>,
+    pub(crate) connections: Connections,
     /// With its restrictions yet to be filled in.
     pub(crate) resolver: Resolver,
     is_internal: bool,
@@ -85,6 +87,12 @@ impl Inspected {
         } else {
             *self = Self::new(container); // It has restarted.
         }
+    }
+
+    /// Forgets what the router has accepted.
+    pub(crate) fn forget_router(&mut self) {
+        self.registered.clear();
+        self.labelled.clear();
     }
 
     /// Pairs the container's connections with the router's attachments, given by their `netns`.
@@ -231,6 +239,7 @@ impl Inspected {
             paths: self.container.netns_paths(),
             links,
             resolver,
+            connections: self.connections(neighbours.networks),
             is_internal: first.registration.is_internal,
         };
         self.report_options(neighbours, heartbeat);
@@ -239,6 +248,22 @@ impl Inspected {
             heartbeat.ports.insert(sandbox.id.clone(), ports);
         }
         Some(sandbox)
+    }
+
+    fn connections(&self, networks: &Networks) -> Connections {
+        let on_weft = self.container.weft_connections(networks).into_iter();
+        let endpoints = on_weft.filter_map(|(netns, network)| {
+            let mut attachments = self.endpoints.iter().map(|one| &one.attachment);
+            Some(routing::Endpoint {
+                link: Link::of(attachments.find(|one| one.netns == netns)?),
+                network: network.clone(),
+            })
+        });
+        Connections {
+            endpoints: endpoints.collect(),
+            ports: self.container.container_ports(),
+            ids: self.container.endpoint_ids(),
+        }
     }
 
     fn report_options(&self, neighbours: &Neighbours<'_>, heartbeat: &mut DockerHeartbeat) {

@@ -2,11 +2,13 @@
 
 pub(crate) mod docker;
 mod further;
+mod gateway;
 pub(crate) mod heartbeat;
 pub(crate) mod host;
 mod interface;
 pub(crate) mod reconcile;
 mod resolver;
+pub(crate) mod routing;
 mod sandbox;
 pub(crate) mod server;
 #[expect(unsafe_code, reason = "a resource limit")]

@@ -8,6 +8,7 @@ use weft_api::DockerContainer;
 
 use crate::driver::netns;
 use crate::networks::Network;
+use crate::predecessors::{Idle, Role};
 
 /// An item of Docker's list of containers.
 #[derive(Debug, Default, Deserialize)]
@@ -18,6 +19,7 @@ pub(crate) struct Listed {
     pub(crate) image: String,
     names: Option<Vec<String>>,
     state: String,
+    labels: Option<BTreeMap<String, String>>,
     host_config: HostConfig,
     network_settings: Option<Settings>,
 }
@@ -88,6 +90,15 @@ impl Listed {
     /// The names of the container's networks. Until its first start, one may be an ID.
     pub(crate) fn network_names(&self) -> impl Iterator<Item = &String> {
         self.connections().map(|(name, _)| name)
+    }
+
+    /// Describes a container that does not run.
+    pub(crate) fn to_idle(&self) -> Idle {
+        let labels = self.labels.clone().unwrap_or_default();
+        Idle {
+            id: self.id.clone(),
+            role: Role::new(self.name().unwrap_or_default(), &labels),
+        }
     }
 
     /// Returns the container's part of [`Members`](crate::members::Members).

@@ -3,7 +3,7 @@
 //! ```text
 //!            /run/docker/plugins/weft.sock
 //!  dockerd ──► driver ──► router: allocate an address; create a veth pair; isolate it
-//!     │           └─────► container: further interfaces; a stub resolver
+//!     │           └─────► container: interfaces and routes; a stub resolver
 //!     │
 //!     └─ Docker API ──► reconcile ──► router: register names, networks and health; remove
 //!                                             stale attachments; heartbeats
@@ -23,6 +23,8 @@ mod members;
 mod messages;
 mod networks;
 mod pool;
+mod predecessors;
+mod routing;
 mod sandboxes;
 
 use std::path::PathBuf;
@@ -39,6 +41,7 @@ use io::docker::Docker;
 use io::heartbeat::{Findings, send_heartbeats};
 use io::host::Host;
 use io::reconcile::Reconciler;
+use io::routing::keep_routing;
 use io::server::Server;
 
 /// Docker network and IPAM driver that attaches containers to the local Weft router
@@ -95,6 +98,7 @@ async fn serve(args: Args) -> Result<()> {
     let result = tokio::select! {
         result = server.serve(host.clone()) => result,
         () = Reconciler::new(docker, host.clone(), driver, findings).run() => Ok(()),
+        result = keep_routing(&host, latest.clone()) => result,
         () = send_heartbeats(&host, latest) => Ok(()),
         _ = terminated.recv() => Ok(()),
         _ = interrupted.recv() => Ok(()),

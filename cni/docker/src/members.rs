@@ -17,17 +17,21 @@ use weft_api::{
     Attachment, ContainerLabels, DNS_ADDRESS, DockerNetwork, Health, RuntimeNames,
     project_namespace, selectable_labels,
 };
+use weft_nftables::protocol::{TCP, UDP};
 
 use crate::driver::{netns, short};
 use crate::health::{State, Stop};
 use crate::networks::Networks;
+use crate::routing::Port;
 pub(crate) use image::Image;
 pub(crate) use options::Neighbours;
 
 /// The label in which Compose records the project of a container.
-const PROJECT: &str = "com.docker.compose.project";
+pub(crate) const PROJECT: &str = "com.docker.compose.project";
 /// The label in which Compose records the service of a container.
-const SERVICE: &str = "com.docker.compose.service";
+pub(crate) const SERVICE: &str = "com.docker.compose.service";
+/// The label in which Compose numbers the containers of a service.
+pub(crate) const NUMBER: &str = "com.docker.compose.container-number";
 
 /// How long a container must be missing from Docker's networks before its attachment is removed.
 /// This applies to an attachment with names, which show that Docker has listed it before.
@@ -280,6 +284,24 @@ impl Container {
             }
         }
         ports
+    }
+
+    /// Returns the container's side of its published TCP and UDP ports.
+    pub(crate) fn container_ports(&self) -> BTreeSet<Port> {
+        let all = self.settings.ports.iter().flatten();
+        let published = all.filter(|(_, bindings)| bindings.iter().flatten().next().is_some());
+        let parsed = published.filter_map(|(text, _)| match text.split_once('/')? {
+            (port, "tcp") => Some((port.parse().ok()?, TCP)),
+            (port, "udp") => Some((port.parse().ok()?, UDP)),
+            _ => None,
+        });
+        parsed.collect()
+    }
+
+    /// Returns the IDs of its endpoints on the networks of all drivers.
+    pub(crate) fn endpoint_ids(&self) -> BTreeSet<String> {
+        let all = self.settings.networks.values();
+        all.map(|one| one.endpoint.clone()).collect()
     }
 
     /// Returns how the container is stopped.

@@ -1,10 +1,12 @@
 //! Docker's plugin requests, reduced to the fields that the driver uses. Go encodes empty maps and
 //! slices as `null`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Deserialize;
 use serde::de::IgnoredAny;
+
+use crate::routing::Port;
 
 /// `IpamDriver.RequestPool`: a network is being created.
 #[derive(Debug, Deserialize)]
@@ -21,6 +23,13 @@ pub(crate) struct RequestPool {
     /// The values of `docker network create --ipam-opt`.
     #[serde(rename = "Options")]
     pub(crate) options: Option<BTreeMap<String, String>>,
+}
+
+/// `IpamDriver.ReleasePool`.
+#[derive(Debug, Deserialize)]
+pub(crate) struct ReleasePool {
+    #[serde(rename = "PoolID", default)]
+    pub(crate) pool: String,
 }
 
 /// `IpamDriver.RequestAddress`: an address for a starting container, or for the network itself.
@@ -62,6 +71,8 @@ pub(crate) struct ReleaseAddress {
 /// `NetworkDriver.CreateNetwork`.
 #[derive(Debug, Deserialize)]
 pub(crate) struct CreateNetwork {
+    #[serde(rename = "NetworkID", default)]
+    pub(crate) network: String,
     #[serde(rename = "IPv4Data")]
     pub(crate) pools: Option<Vec<NetworkPool>>,
     #[serde(rename = "Options")]
@@ -154,6 +165,12 @@ pub(crate) struct Endpoint {
 }
 
 impl Endpoint {
+    /// Returns the container's side of its published ports.
+    pub(crate) fn container_ports(&self) -> BTreeSet<Port> {
+        let all = self.options.iter().flat_map(|options| &options.ports);
+        all.flatten().map(|one| (one.port, one.protocol)).collect()
+    }
+
     /// Whether the container publishes exactly this host port on all of the host's IPv4 addresses.
     pub(crate) fn publishes_everywhere(&self, port: u16) -> bool {
         let mut ports = self
@@ -175,9 +192,15 @@ struct SandboxOptions {
     ports: Option<Vec<HostPorts>>,
 }
 
-/// The host's side of a `--publish`: a range of ports, of which Docker takes a free one.
+/// A `--publish`. The host's side is a range of ports, of which Docker takes a free one.
 #[derive(Debug, Deserialize)]
 struct HostPorts {
+    /// The IP protocol number.
+    #[serde(rename = "Proto", default)]
+    protocol: u8,
+    /// The container's port.
+    #[serde(rename = "Port", default)]
+    port: u16,
     #[serde(rename = "HostIP", default)]
     address: String,
     #[serde(rename = "HostPort", default)]

@@ -74,14 +74,42 @@ fn parse_or(text: &str, default: Ipv4Net) -> Result<Ipv4Net, String> {
 }
 
 /// Learns which network has which pool. An endpoint's MAC address links the request for its address
-/// with the one that names its network.
+/// with the one that names its network. So does the order of the requests that create a network,
+/// unless those of several networks overlap.
 #[derive(Debug, Default)]
 pub(crate) struct PoolUse {
     by_mac: BTreeMap<String, Pool>,
     by_network: BTreeMap<String, Pool>,
+    /// The pools of the networks that are being created, and how many of these exist by now.
+    requested: Vec<Pool>,
+    created: usize,
 }
 
 impl PoolUse {
+    pub(crate) fn handle_requested(&mut self, pool: Pool) {
+        self.requested.push(pool);
+    }
+
+    pub(crate) fn handle_released(&mut self, id: &str) {
+        self.requested.retain(|pool| pool.to_string() != id);
+        self.forget_requests();
+    }
+
+    pub(crate) fn handle_created(&mut self, network: &str) {
+        if let [pool] = self.requested[..] {
+            self.by_network.insert(network.to_owned(), pool);
+        }
+        self.created += 1;
+        self.forget_requests();
+    }
+
+    fn forget_requests(&mut self) {
+        if self.created >= self.requested.len() {
+            self.requested.clear();
+            self.created = 0;
+        }
+    }
+
     pub(crate) fn handle_address(&mut self, mac: &str, pool: Pool) {
         self.by_mac.insert(mac.to_owned(), pool);
     }

@@ -1,7 +1,7 @@
 //! What the plugin sets up in a container's network namespace, which Docker calls its *sandbox*.
 //!
-//! Docker refuses a second interface in one subnet, so it configures only a container's first Weft
-//! interface. The plugin configures the *further* ones, and adds a stub resolver.
+//! Before version 28, Docker can configure only a starting container's first Weft interface. The
+//! plugin configures the *further* ones, and adds a stub resolver.
 //!
 //! Both must be ready when the container starts, but Docker describes a container only afterwards.
 //! So [`Sandboxes`] collects what its requests reveal, until `reconcile` takes over.

@@ -85,6 +85,8 @@ pub enum Response {
     Batch(Vec<Option<ApiError>>),
     /// What the Docker plugin needs to know of the router.
     DockerHost(crate::DockerHost),
+    /// Who is on the networks of this host's containers.
+    DockerMembers(crate::DockerMembers),
     /// Some of this host's attachments.
     Attachments(Vec<crate::Attachment>),
     /// The ids of the Docker attachments whose DNS queries a policy restricts.

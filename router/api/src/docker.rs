@@ -3,7 +3,7 @@
 //! An *attachment* is the router's record of one container interface on the overlay.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -79,6 +79,31 @@ pub struct DockerNetwork {
     pub is_internal: bool,
     /// The ID of its address pool, once a container has had an address from it.
     pub pool: Option<String>,
+}
+
+/// Who is on the networks of those local containers that have several.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DockerMembers {
+    /// A number that changes when the router restarts.
+    pub run: u64,
+    /// A number that changes with any of the other fields.
+    pub version: u64,
+    /// Whether the router has heard of the other hosts' containers since it started.
+    pub is_complete: bool,
+    /// The networks by name. If one is shared, so are all shared ones listed, and the containers
+    /// without a network have the empty name.
+    pub networks: BTreeMap<String, NetworkMembers>,
+}
+
+/// The members of one network, on all hosts.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NetworkMembers {
+    /// Whether it takes connections only from its own containers.
+    pub is_private: bool,
+    /// Their addresses on this network.
+    pub addresses: BTreeSet<IpAddr>,
 }
 
 /// The message by which the router knows that the Docker plugin is running.

@@ -74,8 +74,8 @@ pub use cni::{
 };
 pub use dns::{DNS_FRAME_LIMIT, DnsQuestion, DnsVerdict, dns_socket};
 pub use docker::{
-    DOCKER_NETNS, DockerAttach, DockerContainer, DockerHeartbeat, DockerHost, DockerNetwork,
-    IgnoredOption, StoppedContainer,
+    DOCKER_NETNS, DockerAttach, DockerContainer, DockerHeartbeat, DockerHost, DockerMembers,
+    DockerNetwork, IgnoredOption, NetworkMembers, StoppedContainer,
 };
 pub use entries::{EntryState, ListedEntry};
 pub use error::{ApiError, ErrorCode};

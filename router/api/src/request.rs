@@ -192,6 +192,12 @@ pub enum Request {
     /// What `weft-docker` needs to know of the router; answered with `Response::DockerHost`.
     #[serde(deserialize_with = "no_fields")]
     DockerHost,
+    /// Who is on the networks of the local containers that have several; answered with
+    /// `Response::DockerMembers`.
+    DockerMembers {
+        /// While this is their version, the router waits with the answer until the call times out.
+        known: Option<u64>,
+    },
     /// The attachments of Docker's containers; answered with `Response::Attachments`.
     #[serde(deserialize_with = "no_fields")]
     DockerAttachments,

@@ -159,6 +159,7 @@ impl Context<'_> {
             | Response::Batch(_)
             | Response::DockerPorts(_)
             | Response::DockerHost(_)
+            | Response::DockerMembers(_)
             | Response::Attachments(_)
             | Response::Stopped(_)
             | Response::RestrictedDns(_)

@@ -4,6 +4,7 @@
 //! another mount namespace.
 
 mod comparison;
+mod members;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -17,6 +18,7 @@ use weft_api::{
 
 use super::Containers;
 use super::attachments::Attachment;
+pub(crate) use members::MemberFeed;
 
 /// How long the plugin may be silent. This outlasts a restart by systemd, and a stall on a busy
 /// host.

@@ -130,6 +130,7 @@ impl Calls<'_> {
                 let has_dns = self.overview().answers_names();
                 Ok(Now(self.local.containers.docker_host(has_dns)))
             }
+            Request::DockerMembers { known } => self.docker_members(*known),
             Request::DockerAttachments => Ok(Now(self.local.containers.docker_attachments())),
             Request::DockerHeartbeat(heartbeat) => Ok(self.note_docker_plugin(heartbeat)),
             Request::DockerNamespaces => Ok(Now(Response::DockerNamespaces(
@@ -374,6 +375,16 @@ impl Calls<'_> {
         // The plugin repeats a registration that a crash has lost, so the reply need not wait for
         // the disk.
         Ok(Success::Now(done()))
+    }
+
+    fn docker_members(&mut self, known: Option<u64>) -> Attempt {
+        let local = &mut *self.local;
+        let has_time = self.now < self.call.since + self.call.request.timeout();
+        if has_time && known == Some(local.members.version()) {
+            return Err(Failure::NotYet("the members have not changed".to_owned()));
+        }
+        let members = local.members.answer(&local.containers, &local.names);
+        Ok(Success::Now(Response::DockerMembers(members)))
     }
 
     fn note_docker_plugin(&mut self, heartbeat: &DockerHeartbeat) -> Success {

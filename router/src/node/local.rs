@@ -19,7 +19,7 @@ use super::Output;
 use crate::api::{Call, Failure};
 use crate::config::Settings;
 use crate::containers::attachments::{Attachment, LinkKey};
-use crate::containers::docker::DockerPlugin;
+use crate::containers::docker::{DockerPlugin, MemberFeed};
 use crate::containers::index::NameIndex;
 use crate::containers::neighbours::Neighbours;
 use crate::containers::reservations::Reservations;
@@ -49,6 +49,8 @@ pub(super) struct LocalHost {
     pub(super) others: SecondaryInterfaces,
     /// What the Docker plugin has reported.
     pub(super) docker: DockerPlugin,
+    /// What it is told of the members of networks.
+    pub(super) members: MemberFeed,
     /// The static IPs of pods.
     pub(super) reservations: Reservations,
     /// The names of all containers, for the DNS server.
@@ -92,6 +94,7 @@ impl LocalHost {
             is_snooping: false,
             others: SecondaryInterfaces::default(),
             docker: DockerPlugin::new(now),
+            members: MemberFeed::new(seed),
             vips: VipController::new(shared(), state.vips, mesh),
             reservations: Reservations::new(settings.range, mesh, addresses, now),
             containers: Containers::new(
@@ -412,6 +415,8 @@ impl LocalHost {
                 continue;
             };
             self.neighbours.handle_difference(&difference);
+            self.members
+                .handle_difference(&difference, peer == self.settings.me);
             outputs.push_back(Output::Names(peer, self.names.for_dns(peer)));
             if peer != self.settings.me {
                 self.policies.remote_containers_changed(&difference);
@@ -423,6 +428,7 @@ impl LocalHost {
         // exchange brings all records, even to a router that goes on waiting for other peers.
         if !network.is_catching_up() || network.mesh.exchanges() > 0 {
             self.policies.end_inheritance();
+            self.members.handle_caught_up();
         }
     }
 

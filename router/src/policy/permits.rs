@@ -44,7 +44,7 @@ pub(crate) enum Wait {
     Kubernetes,
     /// Its names, from `weft-docker`.
     Docker,
-    /// Its networks, from `weft-docker`. Nothing else depends on its names.
+    /// Its networks, which the router has lost, from `weft-docker`.
     Networks,
     /// Its names, from another `weft attach`.
     Attach,
@@ -187,12 +187,10 @@ impl Admission<'_> {
         container: &'a LocalContainer,
         is_pod: bool,
     ) -> Result<Identified<'a>, Wait> {
-        let mut membership = container.membership.iter();
         let has_lost_network = self.networks.has_lost_network(container);
-        let is_private = has_lost_network || membership.any(|member| member.is_private);
         match container.identity {
             Identification::Pending if self.has_policies || self.has_egress => Err(Wait::Docker),
-            Identification::Pending if is_private => Err(Wait::Networks),
+            Identification::Pending if has_lost_network => Err(Wait::Networks),
             Identification::Lost { .. } if has_lost_network => Err(Wait::Attach),
             Identification::Lost { .. } if self.has_policies && !is_pod => Err(Wait::Attach),
             Identification::Final | Identification::Pending | Identification::Lost { .. } => {

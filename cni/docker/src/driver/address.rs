@@ -1,4 +1,5 @@
-//! Allocates the addresses of containers, and gives one that restarts its own again.
+//! Allocates the addresses of containers, and gives one that restarts its own again, and a
+//! replacement those of its predecessor.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -77,15 +78,20 @@ fn stopped_containers(
         return Err(unexpected());
     };
     let own = pool.to_string();
-    for network in router.networks.values() {
-        if network.pool.as_ref().is_some_and(|pool| *pool != own) {
-            stopped.retain(|container| container.network.as_ref() != Some(&network.name));
+    for (id, network) in &router.networks {
+        let learnt = system.pools().of(id).map(|pool| pool.to_string());
+        if let Some(pool) = learnt.as_ref().or(network.pool.as_ref()) {
+            stopped.retain(|container| {
+                let former = container.network.as_ref();
+                former.is_none_or(|former| (*former == network.name) == (*pool == own))
+            });
         }
     }
     Ok(stopped)
 }
 
-/// Claims the address that the starting container had before. Returns `None` for a new container.
+/// Claims the address that the starting container or its predecessor had. Returns `None` for a
+/// new container.
 ///
 /// Docker does not say for which container it asks. Those that start at the same moment may
 /// therefore swap their addresses, as on Docker's bridge networks. If they differ in namespace

@@ -1,5 +1,6 @@
 //! Connects a container to a network, and disconnects it.
 
+use ipnet::Ipv4Net;
 use serde_json::{Value, json};
 use weft_api::{
     ApiError, DNS_ADDRESS, DockerAttach, DockerHost, DockerNetwork, Health, Registration, Request,
@@ -12,6 +13,7 @@ use super::{
 };
 use crate::messages::{CreateEndpoint, Endpoint};
 use crate::networks::Network;
+use crate::routing;
 use crate::sandboxes::{Joined, Link, NewEndpoint};
 
 const DNS_PORT: u16 = 53;
@@ -78,15 +80,33 @@ pub(super) fn join(request: &Endpoint, system: &impl System) -> Answer {
     let mut endpoint = known.map_or_else(|| recover(&request.endpoint, system), Ok)?;
     let described = system.network(&request.network);
     let network = network(&request.network, described.as_ref(), &router);
-    isolate(&endpoint.link, network, system)?;
+    if !network.is_internal {
+        system.provide_gateway_bridge();
+    }
+    let joined = routing::Endpoint {
+        link: endpoint.link.clone(),
+        network,
+    };
+    isolate(&request.sandbox, &joined, described.is_some(), system)?;
 
     // Before version 28, Docker creates the namespace of a starting container after all `Join`s.
     let sandbox = &request.sandbox;
     let address = *endpoint.link.addresses.first().ok_or_else(unexpected)?;
     let has_interface = system.has_subnet_of(sandbox, address);
     let is_first = system.sandboxes().setup(sandbox).is_none();
-    let is_further = has_interface.unwrap_or(!is_first);
-    let answer = interface(&endpoint.link, is_further);
+    let is_further = has_interface.is_none() && !is_first;
+    let answer = if is_further {
+        // Without a prefix, Docker 20.10 fails to restore the container after its own restart.
+        json!({"InterfaceName": {"SrcName": "", "DstPrefix": "weft"}})
+    } else if has_interface == Some(true) {
+        system.make_room(sandbox, &endpoint.link)?;
+        interface(&endpoint.link, &[])
+    } else {
+        interface(&endpoint.link, &ON_LINK_ROUTES)
+    };
+    let paths = system.paths(sandbox);
+    let ports = request.container_ports();
+    system.track(|tracker, now| tracker.handle_join(paths, joined, ports, now));
     endpoint.joined = Some(Joined {
         sandbox: sandbox.clone(),
         is_further,
@@ -120,7 +140,7 @@ fn recover(endpoint: &str, system: &impl System) -> Result<NewEndpoint, String> 
 }
 
 /// Describes a network. One that neither Docker nor the router names counts as private, which keeps
-/// the container closed until `reconcile` knows better.
+/// the container from other hosts until `reconcile` knows better.
 fn network(id: &str, described: Option<&Network>, router: &DockerHost) -> DockerNetwork {
     let described = described.map(|network| network.record(router));
     let known = described.or_else(|| router.networks.get(short(id)).cloned());
@@ -132,44 +152,77 @@ fn network(id: &str, described: Option<&Network>, router: &DockerHost) -> Docker
     })
 }
 
-/// Tells the router an endpoint's network. For a private one, it answers once the kernel isolates
-/// the endpoint.
-fn isolate(link: &Link, network: DockerNetwork, system: &impl System) -> Result<(), String> {
-    let request = Request::Register {
-        id: attachment_id(&link.mac),
+/// Tells the router an endpoint's network, and the others of its container. For a private one, it
+/// answers once the kernel isolates the endpoint.
+fn isolate(
+    sandbox: &str,
+    endpoint: &routing::Endpoint,
+    is_described_soon: bool,
+    system: &impl System,
+) -> Result<(), String> {
+    let mut all = system.track(|tracker, _| tracker.endpoints(sandbox));
+    all.retain(|one| one.link.endpoint != endpoint.link.endpoint);
+    all.push(endpoint.clone());
+    all.sort_by_key(routing::Endpoint::rank);
+    let register = |one| system.send(&registration(one, &all), START_TIMEOUT);
+    register(endpoint).map_err(message)?;
+    let [first, _, ..] = &all[..] else {
+        return Ok(());
+    };
+
+    // All networks must admit the address from which the container reaches a member without a
+    // route.
+    let is_undescribed = system.track(|tracker, _| tracker.is_undescribed(first));
+    if is_undescribed && !is_described_soon {
+        register(first).map_err(message)?;
+    }
+    // If this fails, the routes are only late.
+    let members = system.send(&Request::DockerMembers { known: None }, COMMAND_TIMEOUT);
+    if let Ok(Response::DockerMembers(members)) = members {
+        system.track(|tracker, now| tracker.handle_members(members, now));
+    }
+    Ok(())
+}
+
+/// Returns what the router is told of an endpoint until Docker describes its container. That has
+/// `all` these endpoints.
+pub(crate) fn registration(endpoint: &routing::Endpoint, all: &[routing::Endpoint]) -> Request {
+    let networks = || all.iter().map(|one| &one.network);
+    let names = networks().filter(|_| all.len() > 1);
+    let is_private = endpoint.network.is_private;
+    Request::Register {
+        id: attachment_id(&endpoint.link.mac),
         registration: Registration {
-            network: Some(network.name),
-            is_private: network.is_private,
-            is_internal: network.is_internal,
+            network: Some(endpoint.network.name.clone()),
+            networks: names.map(|one| one.name.clone()).collect(),
+            is_private,
+            also_shared: is_private && networks().any(|one| !one.is_private),
+            is_internal: networks().all(|one| one.is_internal),
             health: Health::Starting,
             ..Registration::default()
         },
-    };
-    let response = system.send(&request, START_TIMEOUT);
-    response.map(drop).map_err(message)
+    }
 }
 
 /// Tells Docker which interface to move into the container, and which routes to add.
-fn interface(link: &Link, is_further: bool) -> Value {
-    if is_further {
-        // Without a prefix, Docker 20.10 fails to restore the container after its own restart.
-        return json!({"InterfaceName": {"SrcName": "", "DstPrefix": "weft"}});
-    }
-    let routes = ON_LINK_ROUTES.map(|net| json!({"Destination": net, "RouteType": ON_LINK}));
+fn interface(link: &Link, routes: &[Ipv4Net]) -> Value {
+    let route = |net| json!({"Destination": net, "RouteType": ON_LINK});
     let name = json!({"SrcName": link.host_ifname(), "DstPrefix": "eth"});
-    json!({"InterfaceName": name, "StaticRoutes": routes})
+    json!({"InterfaceName": name, "StaticRoutes": Value::from_iter(routes.iter().map(route))})
 }
 
 /// Handles `Leave`. Docker still needs the interface, so only `DeleteEndpoint` removes the veth
 /// pair.
 pub(super) fn leave(request: &Endpoint, system: &impl System) -> Value {
-    system.sandboxes().remove(short(&request.endpoint));
+    let id = short(&request.endpoint);
+    system.sandboxes().remove(id);
+    system.track(|tracker, now| tracker.handle_leave(id, now));
     json!({})
 }
 
 pub(super) fn delete_endpoint(request: &Endpoint, system: &impl System) -> Answer {
     // Docker skips `Leave` after some failures.
-    system.sandboxes().remove(short(&request.endpoint));
+    leave(request, system);
     detach(&request.endpoint, system).map_err(message)?;
     Ok(json!({}))
 }

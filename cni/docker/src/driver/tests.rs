@@ -24,6 +24,9 @@ struct Fake {
     network: Option<Value>,
     pools: RefCell<PoolUse>,
     sandboxes: RefCell<Sandboxes>,
+    /// Whether a sandbox has an interface; `None` before Docker 28.
+    has_interface: Option<bool>,
+    tracker: RefCell<Tracker>,
 }
 
 impl Fake {
@@ -41,6 +44,8 @@ impl Fake {
             network: None,
             pools: RefCell::default(),
             sandboxes: RefCell::default(),
+            has_interface: None,
+            tracker: RefCell::default(),
         }
     }
 
@@ -63,7 +68,10 @@ impl Fake {
     fn asked(&self) -> Vec<Request> {
         let mut asked = self.asked.take();
         asked.retain(|request| {
-            !matches!(request, Request::DockerHost | Request::IpamStopped { .. })
+            !matches!(
+                request,
+                Request::DockerHost | Request::DockerMembers { .. } | Request::IpamStopped { .. }
+            )
         });
         asked
     }
@@ -113,11 +121,27 @@ impl System for Fake {
     }
 
     fn has_subnet_of(&self, _: &str, _: IpNet) -> Option<bool> {
-        None
+        self.has_interface
+    }
+
+    fn provide_gateway_bridge(&self) {}
+
+    fn make_room(&self, _: &str, _: &Link) -> Result<(), String> {
+        Ok(())
+    }
+
+    fn paths(&self, sandbox: &str) -> Vec<PathBuf> {
+        vec![sandbox.into()]
+    }
+
+    #[expect(clippy::disallowed_methods, reason = "no test waits")]
+    fn track<T>(&self, work: impl FnOnce(&mut Tracker, Instant) -> T) -> T {
+        work(&mut self.tracker.borrow_mut(), Instant::now())
     }
 
     fn set_up(&self, sandbox: &str, _: &Setup) -> Result<(), String> {
-        Err(format!("{sandbox} does not exist"))
+        let exists = self.has_interface.map(drop);
+        exists.ok_or_else(|| format!("{sandbox} does not exist"))
     }
 
     fn set_up_later(&self, _: &str) -> Result<(), String> {
@@ -321,13 +345,15 @@ fn a_container_that_cannot_be_connected_leaves_nothing() {
 }
 
 #[test]
-fn docker_gets_only_the_first_interface_of_a_container() {
-    let fake = Fake::new();
+fn docker_gets_a_further_interface_only_if_the_namespace_exists() {
+    let mut fake = Fake::new();
     assert_eq!(fake.join("front", "web", Value::Null), "wdfront");
     assert_eq!(fake.join("other", "db", Value::Null), "wdother");
     assert_eq!(fake.join("back", "web", Value::Null), "");
     let further = fake.sandboxes().setup("web").unwrap().links;
     assert!(further.len() == 1 && further[0].endpoint == "back");
+    fake.has_interface = Some(true);
+    assert_eq!(fake.join("jail", "db", Value::Null), "wdjail");
 }
 
 #[test]

@@ -1,9 +1,9 @@
 //! What the plugin asks of the Docker Engine API: networks, containers and events.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -12,25 +12,26 @@ use axum::http::StatusCode;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use hyper::client::conn::http1::SendRequest;
 use serde::Deserialize;
-use serde::de::DeserializeOwned;
-use tokio::time::{Instant, timeout};
-use weft_api::StoppedContainer;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use tokio::time::{Instant, sleep, timeout};
+use weft_api::{StoppedContainer, network_name};
 use weft_docker::Response;
 
 use crate::listed::Listed;
 use crate::members::{Container, Image};
 use crate::networks::Network;
+use crate::predecessors::{Predecessors, Role};
 
 /// Request timeout. Docker blocks inspect requests for a container while it is starting.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// After this long without any response, `Docker::starting` takes the remaining inspect requests
-/// for blocked. A longer time delays each restart of a container; a shorter one mistakes a slow
-/// response for a start.
-const BLOCKED_AFTER: Duration = Duration::from_millis(500);
-/// Lists the containers that could start again. The filter is `{"status":["exited","restarting"]}`,
-/// URL-encoded.
-const LIST_STOPPED: &str =
-    "/containers/json?all=1&filters=%7B%22status%22%3A%5B%22exited%22%2C%22restarting%22%5D%7D";
+/// for blocked: if there is one, and if there are several. A longer time delays each restart of a
+/// container; a shorter one mistakes a slow response for a start.
+const BLOCKED_AFTER: [Duration; 2] = [Duration::from_millis(100), Duration::from_millis(500)];
+/// Lists the containers that could start. The filter is
+/// `{"status":["created","exited","restarting"]}`, URL-encoded.
+const LIST_IDLE: &str = "/containers/json?all=1&filters=%7B\
+                         %22status%22%3A%5B%22created%22%2C%22exited%22%2C%22restarting%22%5D%7D";
 /// The events that change the networks, or a container's names, connections or health.
 const EVENTS: [&str; 11] = [
     "create",
@@ -53,6 +54,11 @@ pub(crate) struct Docker {
     /// Whether there is a subscription to its events. A daemon that is starting its containers
     /// after a reboot accepts connections, but answers nothing.
     is_serving: Arc<AtomicBool>,
+    ended: Arc<Mutex<Predecessors>>,
+}
+
+fn lock(ended: &Mutex<Predecessors>) -> MutexGuard<'_, Predecessors> {
+    ended.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A subscription to Docker's events.
@@ -62,6 +68,7 @@ pub(crate) struct Events {
     buffer: Vec<u8>,
     /// Dropping the sender closes the connection.
     _sender: SendRequest<Body>,
+    ended: Arc<Mutex<Predecessors>>,
 }
 
 /// One of Docker's events.
@@ -124,12 +131,27 @@ impl Event {
 }
 
 impl Events {
+    /// Remembers a container that is ending. Its events have its name and its labels.
+    fn note_end(&self, event: &Event) {
+        let attributes = &event.actor.attributes;
+        if event.r#type == "container"
+            && matches!(event.action.as_str(), "kill" | "die" | "destroy")
+            && let Some(name) = attributes.get("name")
+        {
+            let role = Role::new(name, attributes);
+            lock(&self.ended).handle_ended(event.subject(), role, Instant::now().into_std());
+        }
+    }
+
     /// Waits for the next event.
     pub(crate) async fn next(&mut self) -> Result<Event> {
         loop {
             if let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
                 let line: Vec<u8> = self.buffer.drain(..=end).collect();
-                return serde_json::from_slice(&line).context("cannot decode an event of Docker");
+                let event = serde_json::from_slice(&line);
+                let event = event.context("cannot decode an event of Docker")?;
+                self.note_end(&event);
+                return Ok(event);
             }
             ensure!(
                 self.buffer.len() <= Response::LIMIT,
@@ -150,6 +172,7 @@ impl Docker {
         Self {
             socket,
             is_serving: Arc::default(),
+            ended: Arc::default(),
         }
     }
 
@@ -161,19 +184,19 @@ impl Docker {
         self.is_serving.store(is_serving, Ordering::Relaxed);
     }
 
+    /// Subscribes to the events. While Docker starts, that waits for the moment when it serves.
     pub(crate) async fn events(&self) -> Result<Events> {
         // The filter is `{"event":["create",…]}`, URL-encoded.
         let path = format!(
             "/events?filters=%7B%22event%22%3A%5B%22{}%22%5D%7D",
             EVENTS.join("%22%2C%22")
         );
-        let Response { body, sender } = timeout(TIMEOUT, self.get(&path))
-            .await
-            .context("subscribing to Docker events timed out")??;
+        let Response { body, sender } = self.get(&path).await?;
         Ok(Events {
             stream: body.into_data_stream(),
             buffer: Vec::new(),
             _sender: sender,
+            ended: Arc::clone(&self.ended),
         })
     }
 
@@ -187,6 +210,13 @@ impl Docker {
         self.find(&format!("/networks/{id}")).await
     }
 
+    pub(crate) async fn create_network(&self, network: &serde_json::Value) -> Result<()> {
+        ensure!(self.is_serving(), "Docker's API does not answer");
+        let sent = weft_docker::send(&self.socket, "POST", "/networks/create", Some(network));
+        let answered = timeout(2 * TIMEOUT, sent).await;
+        answered.context("creating a network timed out")?.map(drop)
+    }
+
     /// Lists all containers, also the stopped ones.
     pub(crate) async fn containers(&self) -> Result<Vec<Listed>> {
         self.read("/containers/json?all=1").await
@@ -197,42 +227,70 @@ impl Docker {
         self.read(&format!("/containers/{id}/json")).await
     }
 
-    /// Returns those of these containers that Docker is starting.
-    ///
-    /// No event announces a start. But Docker locks a container until it has its address, so a
-    /// request to describe it blocks, while the list needs no lock. A daemon that is restoring its
-    /// containers answers nothing, so all of `stopped` count as starting.
-    pub(crate) async fn starting(
-        &self,
-        mut stopped: Vec<StoppedContainer>,
-    ) -> Vec<StoppedContainer> {
-        if stopped.is_empty() {
+    /// Returns those of these containers that Docker is starting, or replacing with one that it is
+    /// starting. A daemon that is restoring its containers answers nothing, so all count then.
+    pub(crate) async fn starting(&self, stopped: Vec<StoppedContainer>) -> Vec<StoppedContainer> {
+        if stopped.is_empty() || !self.is_serving() {
             return stopped;
         }
+        let Ok(listed) = self.read::<Vec<Listed>>(LIST_IDLE).await else {
+            return stopped;
+        };
 
-        let asked_at = Instant::now();
-        let mut limit = BLOCKED_AFTER;
-        if let Ok(listed) = self.read::<Vec<Listed>>(LIST_STOPPED).await {
-            stopped
-                .retain(|container| listed.iter().any(|item| item.id.starts_with(&container.id)));
-            limit += asked_at.elapsed(); // A busy daemon is slow for all requests.
+        // The containers that may be asking, each with what it would take over.
+        let idle = Vec::from_iter(listed.iter().map(Listed::to_idle));
+        let networks = BTreeSet::from_iter(stopped.iter().filter_map(|one| one.network.as_ref()));
+        let now = Instant::now().into_std();
+        let mut candidates = BTreeMap::new();
+        for (container, listed) in idle.iter().zip(&listed) {
+            let heritage = lock(&self.ended).inheritance(container, &idle, &stopped, now);
+            let mut own = listed.network_names();
+            if !heritage.is_empty() || own.any(|name| networks.contains(&network_name(name))) {
+                candidates.insert(container.id.as_str(), (&container.role.project, heritage));
+            }
         }
 
-        let mut pending = BTreeMap::new();
-        let mut answers = FuturesUnordered::new();
-        for container in &stopped {
-            pending.insert(&container.id, container);
-            answers.push(async move {
-                let path = format!("/containers/{}/json", container.id);
-                // An error also shows that the container is not locked.
-                let _ = self.get(&path).await;
-                &container.id
-            });
+        let is_heir = |id: &str| !candidates[id].1.is_empty();
+        let locked = self.locked(candidates.keys().copied().collect(), is_heir);
+        let locked = Vec::from_iter(locked.await.into_iter().map(|id| &candidates[id]));
+        // Docker does not say which of them asks, and no address may pass to another project.
+        if locked.windows(2).any(|pair| pair[0].0 != pair[1].0) {
+            return Vec::new();
         }
-        while let Ok(Some(id)) = timeout(limit, answers.next()).await {
-            pending.remove(id);
+        let heritage = locked.into_iter().flat_map(|(_, heritage)| heritage);
+        heritage.copied().cloned().collect()
+    }
+
+    /// Returns those of these containers that Docker has locked. It may return others too if none
+    /// of them `matters`.
+    ///
+    /// No event announces a start. But Docker locks a container until it has its address, so a
+    /// request to describe it blocks, while the list needs no lock.
+    async fn locked<'a>(
+        &self,
+        mut pending: BTreeSet<&'a str>,
+        matters: impl Fn(&str) -> bool,
+    ) -> BTreeSet<&'a str> {
+        let inspect = async |id: &'a str| {
+            // An error also shows that the container is not locked.
+            let _ = self.get(&format!("/containers/{id}/json")).await;
+            id
+        };
+        let mut answers = FuturesUnordered::from_iter(pending.iter().copied().map(inspect));
+        while pending.iter().any(|id| matters(id)) {
+            let limit = BLOCKED_AFTER[usize::from(pending.len() > 1)];
+            // A busy daemon is slow for all requests, so a later one must overtake these.
+            let overtaken = async {
+                sleep(limit).await;
+                let _ = self.read::<IgnoredAny>(LIST_IDLE).await;
+            };
+            tokio::select! {
+                biased;
+                Some(id) = answers.next() => pending.remove(id),
+                () = overtaken => break,
+            };
         }
-        pending.into_values().cloned().collect()
+        pending
     }
 
     /// Returns a container's image; `None` if it has been removed.

@@ -5,7 +5,7 @@ use std::ops::DerefMut;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 use weft_api::{ApiError, Client, DockerAttach, Request, Response, StoppedContainer};
@@ -13,11 +13,13 @@ use weft_api::{ApiError, Client, DockerAttach, Request, Response, StoppedContain
 use super::docker::Docker;
 use super::interface;
 use super::resolver::Resolvers;
+use super::routing::{self, SharedTracker};
 use super::sandbox::{self, Netns};
 use crate::driver::{System, is_transient};
 use crate::networks::Network;
 use crate::pool::PoolUse;
-use crate::sandboxes::{Sandboxes, Setup};
+use crate::routing::Tracker;
+use crate::sandboxes::{Link, Sandboxes, Setup};
 
 /// Interval between retries of a request to the router.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -32,6 +34,7 @@ pub(crate) struct Host {
     sandboxes: Arc<Mutex<Sandboxes>>,
     pools: Arc<Mutex<PoolUse>>,
     pub(crate) resolvers: Arc<Resolvers>,
+    pub(super) tracker: Arc<SharedTracker>,
 }
 
 impl Host {
@@ -43,6 +46,7 @@ impl Host {
             caller: None,
             sandboxes: Arc::default(),
             pools: Arc::default(),
+            tracker: Arc::default(),
         })
     }
 
@@ -61,6 +65,7 @@ impl Host {
             let error = format!("{error:#}");
             tracing::warn!(key, error, "cannot set up a starting container; retrying");
         }
+        self.track(|tracker, now| tracker.handle_changed(key, now));
     }
 
     /// Sends a request without blocking the thread.
@@ -133,6 +138,28 @@ impl System for Host {
     fn has_subnet_of(&self, key: &str, address: IpNet) -> Option<bool> {
         let netns = Netns::open(&sandbox::paths(key, self.caller))?;
         netns.has_subnet_of(address).ok()
+    }
+
+    fn provide_gateway_bridge(&self) {
+        if let Err(error) = super::gateway::provide(&self.docker) {
+            let error = format!("{error:#}");
+            tracing::warn!(error, "cannot create docker_gwbridge");
+        }
+    }
+
+    fn make_room(&self, key: &str, link: &Link) -> Result<(), String> {
+        let netns = Netns::open(&self.paths(key));
+        let netns = netns.ok_or("the container's network namespace is gone")?;
+        let vacated = netns.within(|| routing::vacate_main_table(link));
+        vacated.map_err(|error| format!("{error:#}"))
+    }
+
+    fn paths(&self, key: &str) -> Vec<PathBuf> {
+        sandbox::paths(key, self.caller)
+    }
+
+    fn track<T>(&self, work: impl FnOnce(&mut Tracker, Instant) -> T) -> T {
+        self.tracker.with(work)
     }
 
     fn set_up(&self, key: &str, setup: &Setup) -> Result<(), String> {

@@ -18,7 +18,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use futures_util::future::{join_all, join3, try_join_all};
+use futures_util::future::{join_all, join4, try_join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -126,12 +126,23 @@ impl Reconciler {
 
     /// Follows Docker, and starts again after each failure. Never returns.
     pub(crate) async fn run(self) {
-        join3(
+        join4(
             self.keep_listening(),
             self.keep_scanning(),
             self.keep_checking_outsiders(),
+            self.follow_restarts(),
         )
         .await;
+    }
+
+    /// Tells a router that has restarted everything again. Its saved state may be out of date.
+    async fn follow_restarts(&self) {
+        loop {
+            self.host.tracker.restarted.notified().await;
+            let mut inspected = self.inspected.lock().await;
+            inspected.values_mut().for_each(Inspected::forget_router);
+            self.needs_scan.notify_one();
+        }
     }
 
     async fn keep_listening(&self) {

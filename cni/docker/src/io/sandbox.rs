@@ -97,7 +97,7 @@ impl Netns {
     }
 
     /// Runs `work` on a thread in this namespace.
-    fn within<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+    pub(super) fn within<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
         thread::scope(|scope| {
             let entered = || {
                 setns(&self.0, CloneFlags::CLONE_NEWNET)

@@ -8,11 +8,9 @@ use std::collections::BTreeSet;
 
 use weft_api::IgnoredOption;
 
-use super::{Connection, Container, PROJECT, SERVICE};
+use super::{Connection, Container, NUMBER, PROJECT, SERVICE};
 use crate::networks::Networks;
 
-/// The label in which Compose numbers the containers of a service.
-const NUMBER: &str = "com.docker.compose.container-number";
 /// The only option of an endpoint that Docker applies itself, since version 27.
 const SYSCTLS: &str = "com.docker.network.endpoint.sysctls";
 

@@ -102,7 +102,7 @@ fn a_container_starts_on_a_private_network_only_once_the_kernel_enforces_it() {
     let mut bench = Bench::new();
     attach_endpoint(&mut bench, "c1");
     bench.call(register("c1", true));
-    assert!(!words(&bench.quiet()).contains(&"yes") && !is_open(&bench));
+    assert!(!words(&bench.quiet()).contains(&"yes"));
     bench.applied(Some((Component::Policies, "br_netfilter is missing")));
     let outputs = bench.quiet();
     assert!(outputs.iter().any(|one| is_error_with(one, "br_netfilter")));
@@ -110,9 +110,10 @@ fn a_container_starts_on_a_private_network_only_once_the_kernel_enforces_it() {
     bench.call(register("c1", true));
     bench.quiet();
     bench.applied(None);
-    assert!(words(&bench.quiet()).contains(&"yes") && !is_open(&bench));
+    assert!(words(&bench.quiet()).contains(&"yes"));
+    assert!(is_open(&bench), "Docker may not describe it for minutes");
 
-    // The running container is held meanwhile, so its aliases do not wait for the kernel.
+    // Its aliases do not wait for the kernel.
     let registration = Registration {
         aliases: vec!["sql".into()],
         network: Some("back".into()),
@@ -121,9 +122,42 @@ fn a_container_starts_on_a_private_network_only_once_the_kernel_enforces_it() {
     };
     let id = "c1".into();
     bench.call(Request::Register { id, registration });
-    assert!(words(&bench.quiet()).contains(&"yes") && !is_open(&bench));
-    bench.call(set_name("c1", "db"));
-    assert!(is_open(&bench));
+    assert!(words(&bench.quiet()).contains(&"yes"));
+}
+
+#[test]
+fn a_call_for_the_members_is_answered_when_one_joins_a_followed_network() {
+    let (mut bench, mut peers) = beside_peer();
+    let registration = Registration {
+        network: Some("back".into()),
+        networks: vec!["back".into(), "front".into()],
+        is_private: true,
+        ..Registration::default()
+    };
+    let id = "web".into();
+    bench.call(Request::Register { id, registration });
+    bench.quiet();
+    let local = &mut bench.node.local;
+    let known = Some(
+        local
+            .members
+            .answer(&local.containers, &local.names)
+            .version,
+    );
+    bench.call(Request::DockerMembers { known });
+
+    for (number, network, is_answered) in [(1, "other", false), (2, "front", true)] {
+        let registration = wire::Registration {
+            network: Some(network.into()),
+            is_private: true,
+            ..Default::default()
+        };
+        set_remote(&mut bench, &mut peers, number, Some(registration));
+        assert_eq!(bench.node.waiting.is_empty(), is_answered, "{network}");
+    }
+    let local = &mut bench.node.local;
+    let members = local.members.answer(&local.containers, &local.names);
+    assert_eq!(Vec::from_iter(members.networks.keys()), ["back", "front"]);
 }
 
 fn count_updates(outputs: &[Output]) -> usize {

@@ -93,11 +93,7 @@ fn the_doctor_names_a_missed_port_but_no_replica() -> Result<()> {
             let replica = "--network-alias replica -p 8001:3000";
             serve(docker, replica, "0.0.0.0")?;
         }
-        serve(
-            &dockers[0],
-            "--name next -p 8002:3000",
-            "$(busybox hostname -i)",
-        )?;
+        serve(&dockers[0], "--name next -p 8002:3000", "127.0.0.1")?;
         let is_next =
             || {
                 Ok(find(&hosts[0], Code::PublishedPortMissed)?

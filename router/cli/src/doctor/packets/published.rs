@@ -1,8 +1,6 @@
 //! Finds the ports that Docker publishes, but whose traffic does not reach the server.
 //!
-//! Docker forwards a published port to the container's interface on `docker_gwbridge`. The
-//! container's host name resolves to its address on Weft, so a server that listens on that name
-//! gets nothing.
+//! A server that listens only on a loopback address gets nothing.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -49,9 +47,6 @@ pub(super) fn missed_ports(client: &Client, status: &Status) -> Vec<Finding> {
 fn check_ports(attachment: &Attachment, ports: &[String]) -> Vec<Finding> {
     let tcp = listeners("tcp");
     let udp = listeners("udp");
-    let is_missed = |address: IpAddr| {
-        address.is_loopback() || attachment.addresses.iter().any(|net| net.addr() == address)
-    };
     // Docker lists a port once for each IP version.
     let container_ports: BTreeSet<&str> = ports
         .iter()
@@ -71,7 +66,7 @@ fn check_ports(attachment: &Attachment, ports: &[String]) -> Vec<Finding> {
             .map(SocketAddr::ip)
             .collect();
         if let Some(first) = bound.first()
-            && bound.iter().copied().all(is_missed)
+            && bound.iter().all(IpAddr::is_loopback)
         {
             findings.push(missed_port(attachment, inner, *first));
         }
@@ -84,7 +79,7 @@ fn missed_port(attachment: &Attachment, port: &str, bound: IpAddr) -> Finding {
     let message = format!(
         "the published port {port} of {name} misses its server, which listens only on {bound}"
     );
-    let remedy = "let the server listen on 0.0.0.0; for Next.js, set HOSTNAME=0.0.0.0";
+    let remedy = "let the server listen on 0.0.0.0";
     Finding::warning(Code::PublishedPortMissed, name, message, remedy)
 }
 
