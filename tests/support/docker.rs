@@ -13,6 +13,8 @@ mod installed;
 
 pub use installed::InstalledDocker;
 
+use std::fs::File;
+use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -53,6 +55,9 @@ pub struct Docker {
     home: PathBuf,
     log: PathBuf,
     cgroup: String,
+    flags: &'static [&'static str],
+    /// The daemon's mount namespace, in which a restart with `live-restore` finds its containers.
+    mounts: Option<File>,
 }
 
 impl Docker {
@@ -69,6 +74,19 @@ impl Docker {
     /// # Errors
     /// When a program is missing.
     pub fn start_with_resolver(fabric: &Fabric, host: &Host, resolver: &Path) -> Result<Self> {
+        Self::start_with(fabric, host, resolver, &[])
+    }
+
+    /// Like [`Self::start_with_resolver`], with these further flags for `dockerd`.
+    ///
+    /// # Errors
+    /// When a program is missing.
+    pub fn start_with(
+        fabric: &Fabric,
+        host: &Host,
+        resolver: &Path,
+        flags: &'static [&'static str],
+    ) -> Result<Self> {
         let home = fabric.home().join(format!("{}-docker", host.name()));
         std::fs::create_dir_all(home.join("run"))?;
         std::fs::copy(resolver, home.join("run/resolv.conf"))?;
@@ -78,7 +96,7 @@ impl Docker {
             .unwrap_or_default()
             .to_string_lossy();
         let cgroup = format!("/{run}-{}-docker", host.name());
-        let daemon = start_daemon(host.netns(), &home, &cgroup)?;
+        let daemon = start_daemon(host.netns(), &home, &cgroup, flags, None)?;
         let log = home.with_file_name(format!("{}-weft-docker.log", host.name()));
         let (netns, router) = (host.netns().clone(), host.socket());
         let plugin = start_plugin(&netns, &home, &router, &log)?;
@@ -90,6 +108,8 @@ impl Docker {
             home,
             log,
             cgroup,
+            flags,
+            mounts: None,
         })
     }
 
@@ -183,9 +203,13 @@ impl Docker {
     /// # Errors
     /// When it does not stop in time.
     pub fn restart(&mut self) -> Result<()> {
+        if self.flags.contains(&"--live-restore") {
+            self.mounts = Some(File::open(format!("/proc/{}/ns/mnt", self.daemon.pid()))?);
+        }
         self.daemon.signal(Signal::SIGTERM)?;
         self.daemon.wait(START)?;
-        self.daemon = start_daemon(&self.netns, &self.home, &self.cgroup)?;
+        let mounts = self.mounts.as_ref();
+        self.daemon = start_daemon(&self.netns, &self.home, &self.cgroup, self.flags, mounts)?;
         Ok(())
     }
 
@@ -214,8 +238,19 @@ fn with_own_run(home: &Path, program: &Path) -> Command {
     command
 }
 
-fn start_daemon(netns: &Netns, home: &Path, cgroup: &str) -> Result<Process> {
+fn start_daemon(
+    netns: &Netns,
+    home: &Path,
+    cgroup: &str,
+    flags: &[&str],
+    mounts: Option<&File>,
+) -> Result<Process> {
     let mut dockerd = with_own_run(home, Path::new("dockerd"));
+    if let Some(mounts) = mounts {
+        let path = format!("/proc/{}/fd/{}", std::process::id(), mounts.as_raw_fd());
+        dockerd = Command::new("nsenter");
+        dockerd.arg(format!("--mount={path}")).arg("dockerd");
+    }
     dockerd.args([
         "--host",
         "unix:///run/docker.sock",
@@ -223,6 +258,7 @@ fn start_daemon(netns: &Netns, home: &Path, cgroup: &str) -> Result<Process> {
         "/run/docker.pid",
     ]);
     dockerd.args(["--storage-driver", "vfs", "--cgroup-parent", cgroup]);
+    dockerd.args(flags);
     dockerd
         .arg("--data-root")
         .arg(home.join("data"))

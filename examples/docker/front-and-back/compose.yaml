@@ -1,5 +1,6 @@
-# A file for one machine, which knows nothing of Weft. compose.override.yaml puts it on several:
-#   docker compose -p shop up --detach --no-deps SERVICE   # on the host of each service
+# A file for one machine, which knows nothing of Weft. compose.override.yaml puts it on several.
+# On each host, add `SERVICE: {scale: 0}` to its `services` for those that run elsewhere, and run:
+#   docker compose -p shop up --detach
 
 x-service: &service
   image: busybox

@@ -73,13 +73,17 @@ fn the_example_of_the_guide_runs_on_two_hosts_beside_a_second_project() -> Resul
         let dockers = hosts.iter().map(|host| Docker::start(fabric, host));
         let dockers = dockers.collect::<Result<Vec<_>>>()?;
         mesh(&mut hosts, &[])?;
-        for (docker, services) in dockers.iter().zip(["proxy db", "app sandbox"]) {
+        for (docker, [one, two]) in dockers.iter().zip([["app", "sandbox"], ["proxy", "db"]]) {
             docker.wait()?;
             docker.expect(&["tag", IMAGE, "busybox"])?;
-            docker.compose_in(
-                &example,
-                &format!("-p shop up --detach --no-deps {services}"),
-            )?;
+            let elsewhere = format!("services:\n  {one}: {{scale: 0}}\n  {two}: {{scale: 0}}\n");
+            ensure!(one != "app" || GUIDE.contains(&elsewhere));
+            let own = fabric.home().join(one);
+            std::fs::create_dir(&own)?;
+            std::fs::copy(example.join("compose.yaml"), own.join("compose.yaml"))?;
+            std::fs::write(own.join("compose.override.yaml"), elsewhere + &lines)?;
+            docker.compose_in(&own, "-p shop up --detach")?;
+            ensure!(words(docker, "ps --all --quiet")?.lines().count() == 2);
         }
         dockers[1].compose_in(&example, "-p blog up --detach --no-deps db")?;
         let find = |host: usize, name: &str| {

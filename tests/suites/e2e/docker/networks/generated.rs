@@ -1,5 +1,6 @@
 //! Runs random containers on Docker's bridge driver and on Weft, changes them in the same ways, and
-//! compares who reaches whom and what each name leads to.
+//! compares what they observe: who reaches whom and from which address, by TCP and UDP, what each
+//! name and published port leads to, and which addresses and connections outlast the changes.
 //!
 //! ```text
 //!   oracle: all containers, on bridges          host1 ── Weft ── host2: each has some of them
@@ -8,8 +9,10 @@
 //! All seeds share the daemons and the networks. `WEFT_SEED` is the first, and `WEFT_SEEDS` says
 //! how many.
 
+mod servers;
+
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::thread;
 
 use anyhow::{Context as _, Result, ensure};
@@ -18,9 +21,10 @@ use rand::{RngExt as _, SeedableRng as _};
 use weft_tests::dns::{Resolver, ask_docker, use_local_resolver};
 use weft_tests::docker::IMAGE;
 use weft_tests::host::mesh;
-use weft_tests::{Docker, Host, deadline, scenario};
+use weft_tests::{Docker, Host, Netns, deadline, scenario};
 
-use super::{CREATE, EXTERNAL, Running, SERVICES, words};
+use super::{CREATE, EXTERNAL, Running, SERVICES, SOON, words};
+use servers::{Connection, PORT, Server};
 
 const CONTAINERS: usize = 4;
 const CHANGES: usize = 3;
@@ -32,6 +36,9 @@ const NETWORKS: [(&str, &str, &str); 4] = [
     ("closed", "--internal", "--internal"),
     ("edge", "--subnet 10.32.0.0/12", ""),
 ];
+/// A network of the bridge driver also beside Weft's, on the first host.
+const LOCAL: &str = "local";
+const VIP: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 50);
 /// An empty label stands for no project.
 const PROJECTS: [&str; 4] = ["", "shop", "shop", "blog"];
 const ALIASES: [&str; 3] = ["db", "web", "cache"];
@@ -48,24 +55,58 @@ struct Drawn {
     project: &'static str,
     /// Its alias on each of its networks.
     networks: BTreeMap<&'static str, &'static str>,
+    /// Whether the server of its published port listens only on the address of its first network,
+    /// as on that of its host name.
+    binds_one: bool,
+}
+
+/// Returns the host's port that the container at this position publishes.
+fn published(at: usize) -> u16 {
+    8000 + u16::try_from(at).expect("there are few containers")
+}
+
+/// What a change does to the addresses and connections of its container.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Effect {
+    Nothing,
+    Leaves(&'static str),
+    Restarts,
 }
 
 impl Drawn {
     fn new(random: &mut StdRng) -> Self {
-        let count = pick(&[1, 1, 2, 3], random);
-        let connection = |_| (pick(&NETWORKS, random).0, pick(&ALIASES, random));
-        Self {
-            networks: (0..count).map(connection).collect(),
+        let mut drawn = Self {
+            networks: BTreeMap::new(),
             host: random.random_range(0..2),
             project: pick(&PROJECTS, random),
+            binds_one: random.random_bool(0.5),
+        };
+        for _ in 0..pick(&[1, 2, 2, 3], random) {
+            let network = drawn.pick_network(random);
+            drawn.networks.insert(network, pick(&ALIASES, random));
         }
+        drawn
+    }
+
+    fn pick_network(&self, random: &mut StdRng) -> &'static str {
+        if self.host == 0 && random.random_bool(0.15) {
+            return LOCAL;
+        }
+        pick(&NETWORKS, random).0
+    }
+
+    /// Returns the network that has the default route on the bridge driver.
+    fn first_network(&self) -> Option<&'static str> {
+        self.networks.keys().copied().find(|name| *name != "closed")
     }
 
     fn commands(&self, at: usize) -> Vec<String> {
         let mut networks = self.networks.iter();
         let create = networks.next().map(|(network, alias)| {
+            let ports = format!("{}:{PORT}", published(at));
             format!(
                 "create --name c{at} --stop-timeout 0 --label com.docker.compose.project={} \
+                 -p {ports} -p {ports}/udp \
                  --network {network} --network-alias {alias} {IMAGE} /bin/sleep 1000",
                 self.project
             )
@@ -75,19 +116,24 @@ impl Drawn {
         all.chain([format!("start c{at}")]).collect()
     }
 
-    /// Draws a change, and returns its command. A container keeps at least one network.
-    fn change(&mut self, at: usize, random: &mut StdRng) -> String {
-        let (network, ..) = pick(&NETWORKS, random);
+    /// Draws a change, and returns its commands. A container keeps at least one network.
+    fn change(&mut self, at: usize, random: &mut StdRng) -> (Vec<String>, Effect) {
+        let network = self.pick_network(random);
         let own = pick(&Vec::from_iter(self.networks.keys().copied()), random);
-        if self.networks.len() > 1 && random.random_bool(0.5) {
+        if self.networks.len() > 1 && random.random_bool(0.4) {
             self.networks.remove(own);
-            format!("network disconnect {own} c{at}")
-        } else if self.networks.contains_key(network) {
-            format!("restart c{at}")
-        } else {
+            let command = format!("network disconnect {own} c{at}");
+            (vec![command], Effect::Leaves(own))
+        } else if !self.networks.contains_key(network) {
             let alias = pick(&ALIASES, random);
             self.networks.insert(network, alias);
-            format!("network connect --alias {alias} {network} c{at}")
+            let command = format!("network connect --alias {alias} {network} c{at}");
+            (vec![command], Effect::Nothing)
+        } else if random.random_bool(0.5) {
+            (vec![format!("restart c{at}")], Effect::Restarts)
+        } else {
+            let removal = vec![format!("rm --force c{at}")];
+            ([removal, self.commands(at)].concat(), Effect::Restarts)
         }
     }
 }
@@ -103,6 +149,9 @@ struct Seen {
     /// The clients that reach a server on the hosts' LAN.
     external: BTreeSet<usize>,
 }
+
+/// The address from which each server sees each client that reaches it.
+type Sources = BTreeMap<(usize, Endpoint), Option<Endpoint>>;
 
 /// The containers on Weft, or on the bridges.
 struct Side(Vec<Running>);
@@ -135,7 +184,7 @@ impl Side {
             let mut attempts = Vec::new();
             for (at, client) in self.0.iter().enumerate() {
                 for (address, endpoint) in self.endpoints() {
-                    if endpoint.0 != at {
+                    if endpoint.0 != at && has_version(&endpoint, version) {
                         let attempt = scope.spawn(move || client.connects(version(address), 80));
                         attempts.push(((at, endpoint), attempt));
                     }
@@ -149,6 +198,62 @@ impl Side {
             }
             Ok(reached)
         })
+    }
+
+    fn address(&self, (at, network): &Endpoint) -> Option<Ipv4Addr> {
+        self.0[*at].addresses.get(network).copied()
+    }
+
+    fn serve_all_addresses(&self) -> Result<Vec<Server>> {
+        let start = |one: &Running| Server::start(&one.netns, None);
+        self.0.iter().map(start).collect()
+    }
+
+    fn sources(
+        &self,
+        reached: &BTreeSet<(usize, Endpoint)>,
+        version: fn(Ipv4Addr) -> IpAddr,
+    ) -> Result<Sources> {
+        let servers = self.serve_all_addresses()?;
+        let mut sources = Sources::new();
+        for (client, to) in reached {
+            let address = version(self.address(to).context("no address")?);
+            let source = servers[to.0].source(&self.0[*client].netns, (address, PORT).into());
+            let source = source.with_context(|| format!("from {client} to {to:?}"))?;
+            let mut endpoints = self.endpoints().into_iter();
+            let from = endpoints.find(|(address, _)| version(*address) == source);
+            sources.insert((*client, to.clone()), from.map(|(_, endpoint)| endpoint));
+        }
+        Ok(sources)
+    }
+
+    /// Opens a connection from each container to each address on one of its networks.
+    fn connect_all(&self) -> Result<BTreeMap<(usize, Endpoint), Connection>> {
+        let servers = self.serve_all_addresses()?;
+        let mut connections = BTreeMap::new();
+        for (at, client) in self.0.iter().enumerate() {
+            for (address, to) in self.endpoints() {
+                if to.0 != at && client.addresses.contains_key(&to.1) {
+                    let connection = servers[to.0].connect(&client.netns, (address, PORT).into());
+                    connections.insert((at, to), connection?);
+                }
+            }
+        }
+        Ok(connections)
+    }
+
+    /// Returns the address from which the server of a container's published port sees a client of
+    /// `to`.
+    fn source_by_port(
+        &self,
+        (at, drawn): (usize, &Drawn),
+        client: &Netns,
+        to: impl Into<SocketAddr>,
+    ) -> Result<IpAddr> {
+        let container = &self.0[at];
+        let network = drawn.first_network().filter(|_| drawn.binds_one);
+        let address = network.map(|network| container.addresses[network]);
+        Server::start(&container.netns, address)?.source(client, to.into())
     }
 
     fn look(&self, lan: Ipv4Addr) -> Result<Seen> {
@@ -179,6 +284,11 @@ fn ipv6(address: Ipv4Addr) -> IpAddr {
     Ipv6Addr::from_bits(0xfd00_0032 << 96 | u128::from(address.to_bits())).into()
 }
 
+/// Only Weft's networks have IPv6.
+fn has_version((_, network): &Endpoint, version: fn(Ipv4Addr) -> IpAddr) -> bool {
+    network != LOCAL || version(VIP).is_ipv4()
+}
+
 /// Checks an answer. It is the bridge's, unless several projects have the alias on the client's
 /// networks. Docker then mixes them, while Weft prefers the client's own.
 fn is_right(
@@ -188,6 +298,10 @@ fn is_right(
     on_bridge: &BTreeSet<Endpoint>,
 ) -> bool {
     let client = &all[*client];
+    if client.networks.contains_key(LOCAL) {
+        // Weft's networks are searched before those of other drivers.
+        return found.is_empty() == on_bridge.is_empty();
+    }
     let mut holders = BTreeSet::new();
     for (at, one) in all.iter().enumerate() {
         for (network, alias) in &one.networks {
@@ -211,7 +325,9 @@ fn is_right(
 struct Lab {
     hosts: Vec<Host>,
     dockers: Vec<Docker>,
-    lan: Ipv4Addr,
+    lan: Host,
+    /// The VIP's port for the current seed, and the position of its backend.
+    vip: (u16, usize),
 }
 
 impl Lab {
@@ -230,13 +346,15 @@ impl Lab {
         })
     }
 
-    fn compare(&self, all: &[Drawn]) -> Result<()> {
+    /// Compares the two sides, and returns them, the oracle first.
+    fn compare(&self, all: &[Drawn]) -> Result<[Side; 2]> {
+        let lan = self.lan.address();
         let bridge = Side::find(all, [&self.dockers[2]; 2])?;
         let weft = Side::find(all, [&self.dockers[0], &self.dockers[1]])?;
         let agree = || {
             let (expected, seen) = thread::scope(|scope| {
-                let oracle = scope.spawn(|| bridge.look(self.lan));
-                let seen = weft.look(self.lan);
+                let oracle = scope.spawn(|| bridge.look(lan));
+                let seen = weft.look(lan);
                 (oracle.join(), seen)
             });
             let expected = expected.ok().context("the oracle has panicked")??;
@@ -245,13 +363,22 @@ impl Lab {
                 seen.external == expected.external,
                 "{seen:?}, not {expected:?}"
             );
-            for (version, reached) in [(4, &seen.reached), (6, &weft.reached(ipv6)?)] {
-                let (more, fewer) = (reached - &expected.reached, &expected.reached - reached);
+            let sources = bridge.sources(&expected.reached, IpAddr::V4)?;
+            let by_ipv6 = (ipv6 as fn(_) -> _, &weft.reached(ipv6)?);
+            for (version, reached) in [by_ipv6, (IpAddr::V4, &seen.reached)] {
+                let mut expected = expected.reached.clone();
+                expected.retain(|(_, to)| has_version(to, version));
+                let (more, fewer) = (reached - &expected, &expected - reached);
                 ensure!(
                     more.is_empty() && fewer.is_empty(),
-                    "by IPv{version}, Weft allows {more:?} and denies {fewer:?}"
+                    "in {}, Weft allows {more:?} and denies {fewer:?}",
+                    version(Ipv4Addr::new(10, 32, 0, 0))
                 );
+                for (cell, source) in weft.sources(reached, version)? {
+                    ensure!(source == sources[&cell], "{cell:?} sees {source:?}");
+                }
             }
+            self.compare_ports(all, &bridge, &weft)?;
             for (query, found) in &seen.answers {
                 let on_bridge = &expected.answers[query];
                 ensure!(
@@ -261,19 +388,56 @@ impl Lab {
             }
             Ok(Some(()))
         };
-        deadline::until("Weft agrees with the bridges", SERVICES, agree).map(drop)
+        deadline::until("Weft agrees with the bridges", SERVICES, agree)?;
+        Ok([bridge, weft])
     }
 
-    /// Restarts a plugin, a router or neither.
+    /// Checks that the LAN reaches by a published port, and by the VIP, what it does on a bridge.
+    fn compare_ports(&self, all: &[Drawn], bridge: &Side, weft: &Side) -> Result<()> {
+        let lan = self.lan.netns();
+        for one @ (at, drawn) in all.iter().enumerate() {
+            let Some(network) = drawn.first_network() else {
+                continue;
+            };
+            let port_of = |host: usize| (self.hosts[host].address(), published(at));
+            let expected = bridge
+                .source_by_port(one, lan, port_of(2))
+                .context("on a bridge")?;
+            let source = weft.source_by_port(one, lan, port_of(drawn.host))?;
+            ensure!(source == expected, "the port of c{at} sees {source}");
+            if at == self.vip.1 && network != LOCAL {
+                weft.source_by_port(one, lan, (VIP, self.vip.0))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn publish(&mut self, at: usize, drawn: &Drawn) -> Result<()> {
+        self.vip = (self.vip.0 + 1, at);
+        let name = format!("c{at}.{}", drawn.project);
+        let backend = format!("{}:{PORT}", name.trim_end_matches('.'));
+        for protocol in ["tcp", "udp"] {
+            let port = format!("{VIP}:{}/{protocol}", self.vip.0);
+            self.hosts[0].expect(&["publish", &port, &backend])?;
+        }
+        Ok(())
+    }
+
+    /// Restarts a plugin, a router, Docker with `live-restore`, or nothing.
     fn disturb(&mut self, random: &mut StdRng) -> Result<()> {
         let host = random.random_range(0..2);
-        match random.random_range(0..3) {
+        match random.random_range(0..4) {
             0 => self.dockers[host].restart_plugin(),
             1 => {
                 let peer = self.hosts[1 - host].address().to_string();
                 self.hosts[host].terminate()?;
                 self.hosts[host].launch(&[&LAUNCH[..], &[&peer]].concat())?;
                 self.hosts[host].wait_ready().map(drop)
+            }
+            2 => {
+                self.dockers[host].restart()?;
+                let answers = || words(&self.dockers[host], "version").map(Some);
+                deadline::until("Docker answers", SERVICES, answers).map(drop)
             }
             _ => Ok(()),
         }
@@ -287,30 +451,64 @@ impl Lab {
             commands.extend(one.commands(at).into_iter().map(|command| (at, command)));
         }
         self.run(&all, &commands)?;
-        self.compare(&all).with_context(|| format!("{all:?}"))?;
+        let backend = random.random_range(0..CONTAINERS);
+        self.publish(backend, &all[backend])?;
+        let before = self.compare(&all).with_context(|| format!("{all:?}"))?;
+        let connections = [before[0].connect_all()?, before[1].connect_all()?];
 
         self.disturb(&mut random)?;
-        let changes = Vec::from_iter((0..CHANGES).map(|_| {
+        let mut changes = Vec::new();
+        let mut effects = Vec::new();
+        for _ in 0..CHANGES {
             let at = random.random_range(0..CONTAINERS);
-            (at, all[at].change(at, &mut random))
-        }));
-        self.run(&all, &changes)?;
-        self.compare(&all)
-            .with_context(|| format!("{all:?} after {changes:?}"))?;
+            let (commands, effect) = all[at].change(at, &mut random);
+            changes.extend(commands.into_iter().map(|command| (at, command)));
+            effects.push((at, effect));
+        }
+        let history = || format!("{all:?} after {changes:?}");
+        self.run(&all, &changes).with_context(history)?;
+        let [_, after] = self.compare(&all).with_context(history)?;
+
+        let has_left = |at: usize, network: &str| {
+            let is_leaving = |effect| matches!(effect, Effect::Leaves(left) if left == network);
+            let mut all = effects.iter();
+            all.any(|(own, effect)| *own == at && is_leaving(*effect))
+        };
+        for (address, endpoint) in before[1].endpoints() {
+            let is_kept = endpoint.1 != LOCAL && !has_left(endpoint.0, &endpoint.1);
+            ensure!(
+                !is_kept || after.address(&endpoint) == Some(address),
+                "{endpoint:?} has lost {address}: {}",
+                history()
+            );
+        }
+        for (cell @ (client, (server, network)), on_bridge) in &connections[0] {
+            let is_kept = |at| !has_left(at, network) && !effects.contains(&(at, Effect::Restarts));
+            if is_kept(*client) && is_kept(*server) {
+                let lives = || Ok(on_bridge.is_alive() && connections[1][cell].is_alive());
+                deadline::until_true(&format!("{cell:?} goes on"), SOON, lives)
+                    .with_context(history)?;
+            }
+        }
         let removals = (0..CONTAINERS).map(|at| (at, format!("rm --force c{at}")));
         self.run(&all, &Vec::from_iter(removals))
     }
 }
 
 #[test]
-fn containers_reach_and_resolve_what_they_do_on_bridges() -> Result<()> {
+fn containers_observe_what_they_do_on_bridges() -> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(3)?;
         let mut dockers = Vec::new();
         for host in &mut hosts {
             let resolver = use_local_resolver(fabric, host)?;
             Resolver::start(host, Ipv4Addr::LOCALHOST, EXTERNAL)?;
-            dockers.push(Docker::start_with_resolver(fabric, host, &resolver)?);
+            dockers.push(Docker::start_with(
+                fabric,
+                host,
+                &resolver,
+                &["--live-restore"],
+            )?);
         }
         mesh(&mut hosts[..2], &LAUNCH)?;
         for docker in &dockers {
@@ -325,6 +523,9 @@ fn containers_reach_and_resolve_what_they_do_on_bridges() -> Result<()> {
                 &format!("network create {on_bridge} {network}"),
             )?;
         }
+        for at in [0, 2] {
+            words(&dockers[at], &format!("network create {LOCAL}"))?;
+        }
 
         let outside = fabric.host("lan")?;
         let server = outside
@@ -334,7 +535,8 @@ fn containers_reach_and_resolve_what_they_do_on_bridges() -> Result<()> {
         let mut lab = Lab {
             hosts,
             dockers,
-            lan: outside.address(),
+            lan: outside,
+            vip: (9000, 0),
         };
         weft_tests::seeds(1..3).try_for_each(|seed| {
             // Make room in the server's backlog.
