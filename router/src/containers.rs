@@ -502,7 +502,7 @@ impl Containers {
             limits: settings.kernel.limits,
             mtu: self.bridge_mtu(),
         };
-        let (masquerade, masquerade6) = self.masquerades(!subnets.routes.is_empty());
+        let (masquerade, masquerade6) = self.masquerades(!subnets.routes.is_empty(), others);
 
         HostRules {
             chained: self
@@ -611,7 +611,11 @@ impl Containers {
     }
 
     /// Returns the masquerade rules for IPv4 and for IPv6.
-    fn masquerades(&self, has_subnet_routes: bool) -> (Option<Masquerade>, Option<Masquerade>) {
+    fn masquerades(
+        &self,
+        has_subnet_routes: bool,
+        others: &SecondaryInterfaces,
+    ) -> (Option<Masquerade>, Option<Masquerade>) {
         let exposed = self.host.exposed.first();
         // In an encrypted cluster, always masquerade host-to-pod connections to the host's bridge
         // address, so that replies return through the encrypted overlay.
@@ -622,13 +626,19 @@ impl Containers {
         }
         let range = self.settings.range.or(exposed.map(Ipv4Net::trunc));
         let range6 = range.and_then(|range| self.settings.ipv6?.of(range));
+        let masquerade = |range| self.masquerade(range, has_subnet_routes, others);
         (
-            range.map(|range| self.masquerade(range.into(), has_subnet_routes)),
-            range6.map(|range| self.masquerade(range.into(), has_subnet_routes)),
+            range.map(IpNet::V4).map(masquerade),
+            range6.map(IpNet::V6).map(masquerade),
         )
     }
 
-    fn masquerade(&self, range: IpNet, has_subnet_routes: bool) -> Masquerade {
+    fn masquerade(
+        &self,
+        range: IpNet,
+        has_subnet_routes: bool,
+        others: &SecondaryInterfaces,
+    ) -> Masquerade {
         // After a change of the range, running pods still have addresses from the earlier one.
         let earlier = self
             .connected()
@@ -647,6 +657,7 @@ impl Containers {
             outward: self.host.outward,
             has_subnet_routes,
             here: here.filter(|address| range.contains(address)).collect(),
+            plain_bridges: others.plain_bridges.clone(),
         }
     }
 

@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
+use ipnet::IpNet;
 use weft_nftables::{Family, ForeignChain, Hook, Table, TableId};
 
 use crate::MacAddr;
@@ -155,6 +156,18 @@ impl HostRules {
         // The default `HostRules` ask for no rules at all, so they remove even a kept part.
         let stays = exists && *self != Self::default();
         (stays || self.has_port_rules()).then(|| ports::table(bridge, self))
+    }
+
+    /// Returns the addresses of our containers on Docker's gateway bridge. Unless the bridge is
+    /// shared, those are its subnets, which also have the containers that are yet to be found.
+    pub fn behind_gateway(&self) -> BTreeSet<IpNet> {
+        let subnets = &self.gateway_bridge.subnets;
+        if !self.gateway_bridge.is_shared && !self.gateway_checks.is_empty() {
+            return subnets.iter().map(IpNet::trunc).collect();
+        }
+        let addresses = self.gateway_checks.values().flat_map(|one| &one.addresses);
+        let on_bridge = addresses.filter(|own| subnets.iter().any(|net| net.contains(*own)));
+        on_bridge.copied().map(IpNet::from).collect()
     }
 
     /// Builds the `bridge` or the `inet` part for the secondary interfaces of containers.

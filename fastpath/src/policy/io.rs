@@ -141,6 +141,10 @@ impl InterfaceDiscovery {
             }
             self.add_container(&mut found, &host, veths, &others);
         }
+        let plain = host.seen.keys().filter(|name| {
+            is_bridge_of_runtime(name) && found.bridges.values().all(|used| !used.contains(*name))
+        });
+        found.plain_bridges = plain.cloned().collect();
         self.sole.has_looked_inside = inside;
         Ok(found)
     }
@@ -237,6 +241,16 @@ impl InterfaceDiscovery {
         }
         others
     }
+}
+
+/// Whether Docker or Podman gives this name to the bridge of one of its networks. The containers
+/// there have this host as their gateway, which the machines on any other bridge need not have.
+fn is_bridge_of_runtime(name: &str) -> bool {
+    let is_id = |id: &str| id.len() == 12 && id.bytes().all(|digit| digit.is_ascii_hexdigit());
+    let is_number = |number: &str| number.parse::<u32>().is_ok();
+    name == "docker0"
+        || name.strip_prefix("br-").is_some_and(is_id)
+        || name.strip_prefix("podman").is_some_and(is_number)
 }
 
 /// Dumps the addresses in the namespace with this nsid, or those of the host without its VIPs.

@@ -34,6 +34,8 @@ pub struct SecondaryInterfaces {
     /// The host interfaces on which packets from secondary interfaces arrive. An interface stays
     /// listed even if its container has deleted its Weft link.
     pub ingress: BTreeSet<String>,
+    /// The bridges of Docker's and Podman's own networks that have none of our containers.
+    pub plain_bridges: BTreeSet<String>,
     /// Docker's gateway bridge.
     pub gateway_bridge: GatewayBridge,
     /// The host's addresses, except VIPs and those of loopback, IPv6 link-local and Kubernetes

@@ -589,6 +589,7 @@ impl DesiredKernel {
         filter.inbound.has_subnet_clients = !rules.subnets.clients.is_empty();
         filter.inbound.has_egress_host = rules.vips.has_remote_egress_host();
         filter.inbound.secondary.clone_from(&rules.other_ingress);
+        filter.inbound.behind_gateway = rules.behind_gateway();
         filter
     }
 }

@@ -27,13 +27,14 @@ use weft_nftables::{Chain, CtDirection, IpVersion, Key, Rule, Set, Table, state,
 use weft_problem::DropReason;
 
 use crate::drops::{Blame, DropExt as _};
-use crate::names::{BridgeName, GROUP};
+use crate::names::{BridgeName, GATEWAY_BRIDGE, GROUP};
 use crate::pipeline::{self, FROM_GUEST, MarkExt as _, marks_of, route_marks_of};
 
 /// The name of the chain.
 pub(super) const CHAIN: &str = "inbound";
 const RANGE_SOURCE: &str = "range_source";
 const SECONDARY: &str = "secondary";
+const GATEWAY: &str = "gateway";
 const BY_NIC: &str = "by_nic";
 const SENT: &str = "sent";
 /// How long replies may follow the last packet, in seconds. TCP's keepalive takes two hours.
@@ -57,6 +58,9 @@ pub struct Inbound {
     pub has_egress_host: bool,
     /// Other programs' interfaces that receive packets from our containers.
     pub secondary: BTreeSet<String>,
+    /// The destinations on Docker's gateway bridge that only published ports and replies reach.
+    /// Docker's own rules for that last only until the host's firewall is reloaded.
+    pub behind_gateway: BTreeSet<IpNet>,
 }
 
 impl Inbound {
@@ -79,6 +83,7 @@ impl Inbound {
             has_subnet_clients: false,
             has_egress_host: false,
             secondary: BTreeSet::new(),
+            behind_gateway: BTreeSet::new(),
             routed: routed.iter().map(IpNet::trunc).collect(),
         }
     }
@@ -199,6 +204,30 @@ impl Inbound {
             table.add_set(set, Set::dynamic(key, SENT_TIMEOUT, Set::GROWING));
         }
         table.add_chain(BY_NIC, Chain::regular(rules));
+    }
+
+    /// Adds the chain for packets that are forwarded to Docker's gateway bridge. Returns the rule
+    /// of `forward` that leads there.
+    pub(super) fn add_gateway(&self, table: &mut Table) -> Option<Rule> {
+        if self.behind_gateway.is_empty() {
+            return None;
+        }
+        let mut rules = vec![
+            Rule::new("reply").ct_reply().return_(),
+            Rule::new("DNAT").ct_status(status::DNAT).return_(),
+            Rule::new("related to a connection")
+                .ct_state(state::RELATED)
+                .return_(),
+        ];
+        rules.extend(self.behind_gateway.iter().map(|closed| {
+            Rule::new(DropReason::PortNotPublished)
+                .inet_daddr(*closed)
+                .counter()
+                .drop()
+        }));
+        table.add_chain(GATEWAY, Chain::regular(rules));
+        let rule = Rule::new("into Docker's gateway bridge").oifname(GATEWAY_BRIDGE);
+        Some(rule.jump(GATEWAY))
     }
 
     /// Returns the rules that accept the packets that a container or the administrator has asked

@@ -98,7 +98,8 @@ pub(super) fn table(filter: &Filter) -> Table {
     let from_range = filter.inbound.add_range_source(&mut table);
     pipeline::FILTER_PREROUTING.add_to(&mut table, prerouting(from_range));
     pipeline::FILTER_INPUT.add_to(&mut table, input(filter));
-    pipeline::FILTER_FORWARD.add_to(&mut table, forward(filter));
+    let to_gateway = filter.inbound.add_gateway(&mut table);
+    pipeline::FILTER_FORWARD.add_to(&mut table, forward(filter, to_gateway));
     table.add_chain(CONTAINER, container(filter));
     table.add_chain(inbound::CHAIN, filter.inbound.chain());
     filter.outbound.add_chains(&mut table, &filter.inbound);
@@ -230,7 +231,7 @@ fn container(filter: &Filter) -> Chain {
     Chain::regular(rules)
 }
 
-fn forward(filter: &Filter) -> Vec<Rule> {
+fn forward(filter: &Filter, to_gateway: Option<Rule>) -> Vec<Rule> {
     let bridge = filter.inbound.bridge.as_str();
     let mut rules = vec![
         Rule::new("between containers")
@@ -248,6 +249,7 @@ fn forward(filter: &Filter) -> Vec<Rule> {
             .clamp_mss()
             .build(),
     ];
+    rules.extend(to_gateway);
     if let Some(port) = filter.vxlan_port {
         for (ip, sources) in SOURCES {
             rules.push(

@@ -28,6 +28,8 @@ use crate::pipeline::{MarkExt as _, route_marks_of};
 
 /// The name of the nftables set that holds the addresses of this host's containers.
 const HERE: &str = "here";
+/// The name of the set for [`Masquerade::plain_bridges`].
+const PLAIN: &str = "plain";
 /// The comment of the rules for [`Masquerade::outward`].
 const OUTWARD: &str = "containers to external networks";
 
@@ -47,6 +49,9 @@ pub struct Masquerade {
     /// The addresses of the containers on this host. DNATed connections to these addresses are not
     /// masqueraded, so the containers see the real client address.
     pub here: BTreeSet<IpAddr>,
+    /// The local bridges whose containers reply through this host, so that their published ports
+    /// see a container's own address.
+    pub plain_bridges: BTreeSet<String>,
 }
 
 impl Masquerade {
@@ -59,6 +64,7 @@ impl Masquerade {
             outward: true,
             has_subnet_routes: false,
             here: BTreeSet::new(),
+            plain_bridges: BTreeSet::new(),
         }
     }
 
@@ -77,7 +83,18 @@ impl Masquerade {
     ) -> Vec<Rule> {
         let ip = IpVersion::of(self.range.addr());
         table.add_set(ip.name(HERE), Set::addresses(ip, &self.here));
-        let mut rules = self.outward_rules(ip, bridge, ports);
+        let mut rules = Vec::new();
+        if !self.plain_bridges.is_empty() {
+            table.add_set(ip.name(PLAIN), Set::interfaces(&self.plain_bridges));
+            rules.push(
+                Rule::new("to a port of a container outside Weft")
+                    .inet_saddr(self.range)
+                    .ct_status(status::DNAT)
+                    .oifname_in(&ip.name(PLAIN))
+                    .accept(),
+            );
+        }
+        rules.extend(self.outward_rules(ip, bridge, ports));
         rules.extend(self.inward_rules(ip, bridge));
         rules
     }

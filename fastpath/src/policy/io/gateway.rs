@@ -4,6 +4,8 @@
 //! has when it is first seen with carrier are pinned, and whatever the container adds later does
 //! not count.
 //!
+//! The ports of our containers are isolated from each other, which no reload of a firewall undoes.
+//!
 //! A port is *foreign* if its container is not attached to Weft. A bridge with such a port is
 //! *shared*, and is then left open to addresses without a permit (see `policy::gateway`).
 
@@ -64,6 +66,11 @@ impl GatewayPorts {
             port.namespace
                 .is_some_and(|namespace| ours.contains(&namespace))
         });
+        for (name, port) in &host.seen {
+            if is_port(host, name) && own.iter().any(|own| own.index == port.index) {
+                isolate(kernel, host, name).await;
+            }
+        }
         let running = foreign.iter().filter(|port| port.carrier);
         self.note_foreign(running.map(|port| port.index));
         let is_undecided = !self.is_shared && self.foreign.iter().flatten().next().is_some();
@@ -177,6 +184,21 @@ fn is_port(host: &Observed, name: &str) -> bool {
         .links
         .get(name)
         .is_some_and(|link| link.bridge.as_deref() == Some(GATEWAY_BRIDGE))
+}
+
+/// Keeps a port from the bridge's other isolated ports.
+async fn isolate(kernel: &Kernel, host: &Observed, name: &str) {
+    let flag = Flag::Isolated;
+    if host.actual.links[name].flags.get(&flag) == Some(&false) {
+        let change = Change::Set {
+            link: name.to_owned(),
+            flag,
+            on: true,
+        };
+        if let Err(error) = apply::apply(kernel, &change).await {
+            tracing::debug!(%error, "cannot isolate a port; its container may have exited");
+        }
+    }
 }
 
 /// Frames to the link-local group addresses skip the spoof check, so the bridge must not learn from

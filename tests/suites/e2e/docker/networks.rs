@@ -281,3 +281,56 @@ fn a_container_keeps_its_networks_and_names_while_docker_or_the_router_restarts(
         check(&docker, "after a restart of Docker").map(drop)
     })
 }
+
+#[test]
+fn the_gateway_bridge_admits_only_published_ports_and_replies_without_dockers_rules() -> Result<()>
+{
+    scenario(|fabric| {
+        let mut hosts = fabric.hosts(1)?;
+        let docker = Docker::start(fabric, &hosts[0])?;
+        mesh(&mut hosts, &[])?;
+        let host = &hosts[0];
+        docker.wait()?;
+        let run = |options: &str| {
+            let run = format!("run -d --stop-timeout 0 {options} {IMAGE} sleep 1000");
+            let container = Running::find(&docker, &words(&docker, &run)?)?;
+            let listen = || Ok(TcpListener::bind("0.0.0.0:80")?);
+            anyhow::Ok((container.netns.run(listen)?, container))
+        };
+        for network in ["shop", "blog"] {
+            words(&docker, &format!("{CREATE} {network}"))?;
+        }
+        let (_server, db) = run("--network shop -p 8080:80")?;
+        let (_, web) = run("--network blog")?;
+        let (plain_server, plain) = run("-p 8081:80")?;
+        let outside = fabric.host("lan")?;
+        let lan = Running {
+            netns: outside.netns().clone(),
+            addresses: BTreeMap::new(),
+        };
+        let _outside = lan.netns.run(|| Ok(TcpListener::bind("0.0.0.0:80")?))?;
+        let socket = db.netns.run(|| Ok(UdpSocket::bind("0.0.0.0:0")?))?;
+        socket.connect((outside.address(), 9))?;
+        let behind_gateway = socket.local_addr()?.ip();
+        let route = format!("route add {behind_gateway} via {}", host.address());
+        lan.netns.ip(&route)?;
+
+        // A container outside Weft sees a client from the overlay under its own address.
+        let exposed = first_address(&host.expect(&["expose"])?)?;
+        plain_server.set_nonblocking(true)?;
+        deadline::until_true("the client keeps its address", SOON, || {
+            ensure!(web.connects(exposed, 8081)?);
+            Ok(plain_server.accept()?.1.ip() == web.addresses["blog"])
+        })?;
+
+        crate::policy_gaps::shell(host, "iptables -P FORWARD ACCEPT && iptables -F FORWARD")?;
+        deadline::until_true("the bridge is closed", SOON, || {
+            ensure!(lan.connects(host.address(), 8080)? && db.connects(outside.address(), 80)?);
+            for client in [&web, &plain, &lan] {
+                ensure!(!client.connects(behind_gateway, 80)?);
+            }
+            Ok(true)
+        })
+        .map(drop)
+    })
+}
