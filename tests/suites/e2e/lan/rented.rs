@@ -389,7 +389,7 @@ fn the_guide_gives_docker_containers_in_an_office_their_visitors_addresses() -> 
         steps.iter().try_for_each(|step| step.follow(&machines))?;
 
         let _outside = Greeter::start(visitor.netns(), "outside")?;
-        for (service, port) in [("proxy", 443), ("smtp", 25)] {
+        for (service, port) in [("proxy", 443), ("smtp", 25), ("game", 27_017)] {
             let inside = namespace_of(office, service)?;
             let _server = Greeter::start_on(&inside, service, port)?;
             let expected = Greeting {
