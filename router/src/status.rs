@@ -169,6 +169,11 @@ impl Overview<'_> {
                     .names
                     .get(peer, mac)
                     .and_then(|listed| listed.out_of_rotation(peer, self.network)),
+                private_network: self
+                    .names
+                    .get(peer, mac)
+                    .and_then(|listed| listed.named.registration.private_network())
+                    .map(str::to_owned),
             });
         endpoints.collect()
     }

@@ -37,6 +37,9 @@ pub struct Endpoint {
     /// Why the container is out of rotation in DNS and for VIPs; `None` if it serves.
     #[serde(default)]
     pub out_of_rotation: Option<OutOfRotation>,
+    /// The network of the addresses, if that is private.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub private_network: Option<String>,
 }
 
 /// Why a container gets no new clients.

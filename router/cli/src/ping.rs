@@ -3,7 +3,7 @@
 //!
 //! To ping a peer, the router sends probes over the same path as container traffic. To ping a
 //! container, the CLI sends ICMP echo requests from a temporary network namespace that is attached
-//! like any other container.
+//! like any other container, and joins the target's network.
 
 use std::{
     collections::BTreeSet,
@@ -191,14 +191,15 @@ fn container(context: &Context<'_>, address: IpAddr, count: u32) -> Result<Summa
     let id = format!("ping-{}", std::process::id());
     let client = &context.client;
     let (round_trips, denial) = temp_container::run(client, &id, Vec::new(), |_| {
+        temp_container::join(client, &id, [&endpoint])?;
         let round_trips = measure(address, count);
         // The router can evaluate the policies only while the temporary container is attached.
         let denial = match &round_trips {
             Ok(replies) if replies.is_empty() => denial(client, &id, address),
             _ => None,
         };
-        (round_trips, denial)
-    })?;
+        Ok::<_, ApiError>((round_trips, denial))
+    })??;
     summary.denial = denial;
     let round_trips = round_trips.context("cannot send ICMP echo requests")?;
     Ok(summary.with(count, &round_trips))

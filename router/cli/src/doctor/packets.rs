@@ -202,12 +202,16 @@ impl Checks<'_> {
     }
 
     fn peers(&self) -> io::Result<Vec<Finding>> {
-        let targets = self.addresses_of_peers()?;
+        let targets = self.containers_of_peers()?;
+        let chosen = targets.values().take(PEER_LIMIT);
+        let chosen = chosen.flat_map(|containers| containers.iter().take(ADDRESS_LIMIT));
+        temp_container::join(self.client, self.name, chosen)
+            .map_err(|error| io::Error::other(error.message))?;
         let mut findings = thread::scope(|scope| {
             let chosen = targets.iter().take(PEER_LIMIT);
             // Collecting starts all threads before the first is joined.
             let running: Vec<_> = chosen
-                .map(|((peer, name), addresses)| scope.spawn(|| self.peer(peer, name, addresses)))
+                .map(|((peer, name), all)| scope.spawn(|| self.peer(peer, name, all)))
                 .collect();
             running
                 .into_iter()
@@ -235,15 +239,15 @@ impl Checks<'_> {
         Ok(findings)
     }
 
-    /// Returns the IPv4 addresses of the containers on each reachable peer, keyed by nickname and
+    /// Returns the containers with IPv4 addresses on each reachable peer, keyed by nickname and
     /// peer name.
-    fn addresses_of_peers(&self) -> io::Result<BTreeMap<(String, String), Vec<Ipv4Addr>>> {
+    fn containers_of_peers(&self) -> io::Result<BTreeMap<(String, String), Vec<Endpoint>>> {
         let Ok(Response::Endpoints(endpoints)) = self.client.call(&Request::Endpoints) else {
             return Err(io::Error::other(
                 "cannot get the list of containers from the router",
             ));
         };
-        let mut found: BTreeMap<_, Vec<Ipv4Addr>> = BTreeMap::new();
+        let mut found: BTreeMap<_, Vec<Endpoint>> = BTreeMap::new();
         // The endpoints include each peer's own bridge, whose MAC address derives from the peer
         // name. It is skipped, because it answers only after `weft expose`.
         let is_bridge = |endpoint: &Endpoint| {
@@ -255,23 +259,22 @@ impl Checks<'_> {
             let is_reachable = peers.any(|peer| peer.name == endpoint.peer && peer.reachable);
             if is_reachable
                 && !is_bridge(&endpoint)
-                && let Some(address) = endpoint.addresses.iter().copied().find_map(ipv4)
+                && endpoint.addresses.iter().any(IpAddr::is_ipv4)
             {
-                found
-                    .entry((endpoint.nickname, endpoint.peer))
-                    .or_default()
-                    .push(address);
+                let peer = (endpoint.nickname.clone(), endpoint.peer.clone());
+                found.entry(peer).or_default().push(endpoint);
             }
         }
         Ok(found)
     }
 
     /// Pings the containers of one peer. `peer` is its nickname, and `name` its unique peer name.
-    fn peer(&self, peer: &str, name: &str, addresses: &[Ipv4Addr]) -> io::Result<Finding> {
-        let allowed = addresses
+    fn peer(&self, peer: &str, name: &str, containers: &[Endpoint]) -> io::Result<Finding> {
+        let allowed = containers
             .iter()
-            .filter(|to| !self.is_denied(self.name, (**to).into(), "icmp"));
-        let allowed: Vec<Ipv4Addr> = allowed.take(ADDRESS_LIMIT).copied().collect();
+            .filter_map(|one| one.addresses.iter().copied().find_map(ipv4))
+            .filter(|to| !self.is_denied(self.name, (*to).into(), "icmp"));
+        let allowed: Vec<Ipv4Addr> = allowed.take(ADDRESS_LIMIT).collect();
         if allowed.is_empty() {
             return Ok(Finding::skipped(
                 PEERS,

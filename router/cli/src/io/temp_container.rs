@@ -2,6 +2,7 @@
 //! any other container and therefore with the same connectivity.
 
 use std::{
+    collections::BTreeSet,
     io,
     net::{IpAddr, Ipv4Addr, SocketAddrV4},
     os::fd::{AsRawFd, OwnedFd},
@@ -21,7 +22,7 @@ use nix::{
         time::{TimeVal, TimeValLike},
     },
 };
-use weft_api::{ApiError, Attach, Client, Namespace, Request, Response};
+use weft_api::{ApiError, Attach, Client, Endpoint, Namespace, Registration, Request, Response};
 
 use super::probe;
 use weft_router::io::clock;
@@ -92,6 +93,33 @@ pub(crate) fn run<T: Send>(
             .join()
             .unwrap_or_else(|_| Err(ApiError::failed("the temporary container thread panicked")))
     })
+}
+
+/// Makes the temporary container with this id a client of the private networks of these endpoints.
+/// Their hosts follow within a moment.
+///
+/// # Errors
+/// Fails if the router refuses.
+pub(crate) fn join<'a>(
+    client: &Client,
+    id: &str,
+    targets: impl IntoIterator<Item = &'a Endpoint>,
+) -> Result<(), ApiError> {
+    let private = targets.into_iter();
+    let private = BTreeSet::from_iter(private.filter_map(|one| one.private_network.as_deref()));
+    if private.is_empty() {
+        return Ok(());
+    }
+    // Its own address stays on the shared network, under a name that no other container has.
+    let networks = [id].into_iter().chain(private).map(str::to_owned);
+    let registration = Registration {
+        network: Some(id.to_owned()),
+        networks: networks.collect(),
+        ..Registration::default()
+    };
+    let id = id.to_owned();
+    client.call(&Request::Register { id, registration })?;
+    Ok(())
 }
 
 /// Sends ICMP echo requests from the network namespace of the thread that created it.

@@ -296,6 +296,7 @@ fn docker_containers_are_listed_by_their_service_names() {
 fn the_names_on_an_unreachable_host_are_marked() {
     let peers = status().peers;
     let container = |peer: &Peer| Endpoint {
+        private_network: None,
         mac: String::new(),
         addresses: vec!["10.32.0.1".parse().unwrap()],
         peer: peer.name.clone(),
