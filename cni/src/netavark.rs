@@ -196,6 +196,7 @@ fn setup(container: &Container, netns: &str, system: &mut impl System) -> Result
         aliases: names.aliases,
         network: container.network.name.as_deref().map(network_name),
         network_only: names.network_only,
+        is_private: container.network.is_isolated()?,
         ..Registration::default()
     };
 

@@ -107,6 +107,17 @@ impl Network {
         mtu.map_err(|_| Error::configuration("--opt mtu must be a number of bytes"))
     }
 
+    /// Whether the network is private.
+    pub(super) fn is_isolated(&self) -> Result<bool, Error> {
+        match self.option("isolate") {
+            None | Some("false" | "0") => Ok(false),
+            Some("" | "true" | "1" | "strict") => Ok(true),
+            Some(_) => Err(Error::configuration(
+                "--opt isolate must be true, strict or false",
+            )),
+        }
+    }
+
     fn option(&self, key: &str) -> Option<&str> {
         self.options.as_ref()?.get(key).map(String::as_str)
     }
@@ -124,10 +135,10 @@ pub(super) fn create(input: &[u8]) -> Result<Value, Error> {
     let options = network.options.get_or_insert_default();
     let unknown = options
         .keys()
-        .find(|key| !matches!(key.as_str(), "namespace" | "mtu"));
+        .find(|key| !matches!(key.as_str(), "namespace" | "mtu" | "isolate"));
     if let Some(key) = unknown {
         return Err(Error::configuration(format!(
-            "remove --opt {key}: Weft has only namespace and mtu"
+            "remove --opt {key}: Weft has only namespace, mtu and isolate"
         )));
     }
     // `setup` gets no labels, so the project is stored as an option.
@@ -143,8 +154,9 @@ pub(super) fn create(input: &[u8]) -> Result<Value, Error> {
             "the namespace {namespace:?} is not a DNS label: set --opt namespace"
         )));
     }
-    // A malformed MTU must fail now, and not when a container starts.
+    // A malformed value must fail now, and not when a container starts.
     network.mtu()?;
+    network.is_isolated()?;
 
     stored["options"] = json!(network.options);
     // An IPAM driver that Podman does not know keeps it from allocating addresses itself.

@@ -361,7 +361,7 @@ impl Calls<'_> {
         let is_joining = containers.iter().any(|one| {
             let known = &one.registration;
             one.key.id == id
-                && one.awaits_docker()
+                && (one.awaits_docker() || one.is_podman())
                 && (known.private_network() != registration.private_network()
                     || known == registration)
         });

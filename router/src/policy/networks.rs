@@ -219,6 +219,6 @@ fn conflict(name: &str, private: &str, shared: &str) -> Problem {
          are open to other networks"
     );
     let remedy = "create it in the same way on all hosts: it is shared if its subnet is the whole \
-                  range, and on Podman";
+                  range, and on Podman without `--opt isolate`";
     Problem::warning(Code::NetworkConflict, name, message, remedy)
 }
