@@ -512,6 +512,12 @@ impl PolicyEngine {
         }
     }
 
+    /// Sets the routed subnets, whose machines reach no private network.
+    pub(crate) fn set_subnets(&mut self, subnets: BTreeSet<IpNet>) {
+        self.changed |= self.had_network && self.networks.subnets != subnets;
+        self.networks.subnets = subnets;
+    }
+
     /// Sets the exemptions for traffic that arrives through VIPs.
     pub(crate) fn set_exemptions(&mut self, exemptions: &Exemptions) {
         let before = std::mem::replace(&mut self.exemptions, exemptions.clone());

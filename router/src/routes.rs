@@ -217,6 +217,12 @@ impl Routes {
         self.starting_until
     }
 
+    /// Returns the subnets of this host and of all others.
+    pub(crate) fn subnets(&self) -> BTreeSet<IpNet> {
+        let own = self.plan().own.keys();
+        self.saved.known.keys().chain(own).copied().collect()
+    }
+
     pub(crate) fn saved(&self) -> &SavedRoutes {
         &self.saved
     }

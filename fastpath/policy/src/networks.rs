@@ -8,9 +8,9 @@
 //! egress    a container with only private networks reaches the addresses on these networks
 //! ```
 //!
-//! The rule is about containers only. It restricts neither the hosts, nor addresses outside the
-//! overlay, nor a connection that DNAT has translated, as to a published port. An address of the
-//! overlay that no known container has is on no network.
+//! The rule is about containers, and about the machines of routed subnets as clients. It restricts
+//! neither the hosts, nor other addresses, nor a connection that DNAT has translated, as to a
+//! published port. An address of the overlay that no known container has is on no network.
 //!
 //! A container whose networks are all internal is also kept from the addresses outside the
 //! overlay. It has no route to them, but with `CAP_NET_RAW` it needs none.
@@ -51,6 +51,8 @@ pub struct Networks {
     pub hosts: BTreeSet<IpAddr>,
     /// The subnets from which containers get their addresses.
     pub ranges: Vec<IpNet>,
+    /// The routed subnets, whose machines are on no network.
+    pub subnets: BTreeSet<IpNet>,
 }
 
 impl Networks {
@@ -89,8 +91,13 @@ impl Networks {
             let names = from.networks.iter().map(|name| format!("network {name}"));
             return Some((Direction::Egress, Vec::from_iter(names).join(", ")));
         }
-        let to = to.filter(|to| to.is_private && self.is_container(client))?;
+        let to = to
+            .filter(|to| to.is_private && (self.is_container(client) || self.is_machine(client)))?;
         Some((Direction::Ingress, format!("network {}", to.network)))
+    }
+
+    fn is_machine(&self, address: IpAddr) -> bool {
+        !self.hosts.contains(&address) && self.subnets.iter().any(|net| net.contains(&address))
     }
 
     fn is_container(&self, address: IpAddr) -> bool {

@@ -29,6 +29,8 @@ use crate::names::BridgeName;
 pub(super) const FRAMES: &str = "networks";
 const HOSTS: &str = "hosts";
 const OVERLAY: &str = "overlay";
+/// The overlay and the routed subnets.
+const STRANGERS: &str = "strangers";
 const PRIVATE: &str = "private";
 const GROUPS: &str = "groups";
 const SENDERS: &str = "senders";
@@ -141,9 +143,15 @@ impl Layout {
     /// Adds the maps, chains and sets of the `inet` table.
     pub(super) fn add_to_packets(&self, table: &mut Table, networks: &HostNetworks) {
         let overlay = networks.cluster.overlay();
+        let subnets = networks.cluster.subnets.iter().map(|net| Block {
+            net: *net,
+            except: Vec::new(),
+        });
+        let strangers = Vec::from_iter(overlay.iter().cloned().chain(subnets));
         for ip in IpVersion::ALL {
             table.add_set(ip.name(HOSTS), Set::addresses(ip, &networks.cluster.hosts));
             table.add_set(ip.name(OVERLAY), intervals(&overlay, ip));
+            table.add_set(ip.name(STRANGERS), intervals(&strangers, ip));
             for hash in self.hashes.values() {
                 table.add_set(clients(hash, ip), Set::addresses(ip, []));
                 table.add_set(servers(hash, ip), Set::addresses(ip, []));
@@ -303,11 +311,15 @@ fn add_chains(
     let published = || rule("published").ct_status(status::DNAT).return_();
     let denial = || rule(&format!("{} by a network", DropReason::PolicyDenied));
 
+    let outsiders = match direction {
+        Direction::Ingress => STRANGERS,
+        Direction::Egress => OVERLAY,
+    };
     let foreign = kind.name(&format!("foreign-{}", direction.as_str()));
     let rules = [
         published(),
         rule("a host").in_set(other, &ip.name(HOSTS)).return_(),
-        deny(denial().in_set(other, &ip.name(OVERLAY))),
+        deny(denial().in_set(other, &ip.name(outsiders))),
     ];
     table.add_chain(&foreign, Chain::regular(rules));
 

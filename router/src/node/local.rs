@@ -472,6 +472,10 @@ impl LocalHost {
             }
         }
 
+        if routes_have_changed {
+            self.policies.set_subnets(self.routes.subnets());
+        }
+
         // The policies come last, because they depend on the exemptions of the VIPs.
         let members_have_moved = self
             .policies

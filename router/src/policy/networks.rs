@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use ipnet::IpNet;
 use weft_api::{Code, Problem, Registration};
 use weft_fastpath::{HostNetworks, PrivatePort};
 use weft_gossip::PeerName;
@@ -36,6 +37,8 @@ pub(super) struct NetworkTracker {
     moved: Vec<Arc<Listed>>,
     /// The addresses that the previous run's rules kept private.
     formerly_private: BTreeSet<IpAddr>,
+    /// The routed subnets.
+    pub(super) subnets: BTreeSet<IpNet>,
 }
 
 impl NetworkTracker {
@@ -110,6 +113,7 @@ impl NetworkTracker {
             return all;
         }
 
+        all.cluster.subnets.clone_from(&self.subnets);
         let Networks { members, hosts, .. } = &mut all.cluster;
         let forwarding = exemptions.trusted.iter().map(|one| &one.hosts);
         hosts.extend(self.bridges.values().chain(forwarding).flatten());

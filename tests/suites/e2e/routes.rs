@@ -2,6 +2,7 @@
 
 mod forwarding;
 mod hosts;
+mod private;
 mod sites;
 
 use std::net::{IpAddr, Ipv4Addr};
