@@ -19,7 +19,6 @@ pub(crate) mod docker;
 pub(crate) mod docker_dns;
 pub(crate) mod duplicates;
 pub mod entries;
-pub(crate) mod hidden_names;
 mod host;
 pub(crate) mod index;
 pub mod io;

@@ -64,6 +64,7 @@ use crate::status::io::journal;
 use crate::status::problem_log::ProblemLog;
 use crate::store::io as store;
 use crate::store::io::{Loaded, Store, Writer, protection};
+use crate::store::names;
 use audit::Audit;
 pub use boot::guard;
 pub use catalogue::idle_metrics;
@@ -266,9 +267,10 @@ impl Daemon {
             taken,
         };
 
-        let store = Writer::spawn(store).context("cannot start the state writer thread")?;
-        let name_server = name_server(&config).context("cannot start the DNS server")?;
+        let name_server =
+            name_server(&config, &store, &loaded).context("cannot start the DNS server")?;
         let (name_server, _dns_socket) = name_server.unzip();
+        let store = Writer::spawn(store).context("cannot start the state writer thread")?;
         let firewalls = FirewallWatch::spawn(&config, &desired)
             .context("cannot start monitoring the host's other firewalls")?;
         firewalld::keep_trusted(config.bridge.to_string()).context("cannot watch firewalld")?;
@@ -378,8 +380,7 @@ impl Daemon {
                 }
                 groups = self.snooper.changed() => self.node.handle_groups(groups, clock::now()),
                 event = name_server => {
-                    let event = event.ok_or_else(|| died("the DNS server"))?;
-                    self.node.handle_name_server(event, clock::now());
+                    self.handle_name_server(event.ok_or_else(|| died("the DNS server"))?);
                 }
                 Some(_) = self.servers.join_next() => {
                     return Err(died("a server of the API or the metrics"));
@@ -475,6 +476,9 @@ impl Daemon {
             self.callers.answer(*call, result);
         } else {
             self.store.write_directory(self.node.directory());
+            if let Some(former) = self.name_server.as_ref().and_then(NameServer::take_former) {
+                self.store.write_names(names::encode(former));
+            }
         }
 
         // After a freed port, the same process starts the router again.
@@ -608,6 +612,14 @@ impl Daemon {
             // With sleeve disabled there is no data plane. Reply with zero counters, so the waiting
             // call completes.
             self.handle_data_event(Event::Counters(Box::default()));
+        }
+    }
+
+    fn handle_name_server(&mut self, event: weft_dns::Event) {
+        if let weft_dns::Event::Former(former) = event {
+            self.store.write_names(names::encode(former));
+        } else {
+            self.node.handle_name_server(event, clock::now());
         }
     }
 

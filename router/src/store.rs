@@ -3,6 +3,7 @@
 
 mod durability;
 pub mod io;
+pub(crate) mod names;
 mod pacing;
 mod schema;
 mod state;

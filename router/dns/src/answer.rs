@@ -10,7 +10,6 @@ use domain::base::iana::{Class, Opcode, OptRcode, Rcode};
 use domain::base::message_builder::{AdditionalBuilder, PushError, StaticCompressor};
 use domain::base::{Message, MessageBuilder, Name, RecordData as _, Rtype, Serial, Ttl};
 use domain::rdata::{A, Aaaa, AllRecordData, Ns, Ptr, Soa, ZoneRecordData};
-use weft_api::dns_name;
 
 use super::zone::Found;
 use super::{Scope, Zone};
@@ -79,17 +78,6 @@ pub fn reply(zone: &Zone, scope: Scope<'_>, query: &[u8], transport: Transport) 
 
     let answer = authoritative(&query, &name, kind, &found, transport);
     Reply::Answer(answer.unwrap_or_else(|_| error(&query, OptRcode::SERVFAIL)))
-}
-
-/// Returns the name of a query, if `response` denies it only because it ends in the client's own
-/// namespace.
-pub(crate) fn hidden_name(zone: &Zone, scope: Scope<'_>, response: &[u8]) -> Option<String> {
-    let response = Message::from_octets(response).ok()?;
-    if response.header().rcode() != Rcode::NXDOMAIN {
-        return None;
-    }
-    let name = dns_name(&response.sole_question().ok()?.qname().to_string())?;
-    zone.hides(&name, scope).then_some(name)
 }
 
 /// Builds the response with the records of the type `kind` that were found for `name`.

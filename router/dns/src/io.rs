@@ -9,7 +9,6 @@ mod plugin;
 mod serve;
 mod upstream;
 
-use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::ffi::OsString;
 use std::io;
@@ -32,7 +31,7 @@ use weft_api::DNS_ADDRESS;
 use weft_gossip::PeerName;
 use weft_gossip::io::supervisor::supervise;
 
-use crate::{Clients, Named, SiteId, Zone};
+use crate::{Clients, FormerName, Named, SiteId, Zone};
 pub use upstream::container_resolv_conf;
 
 const PORT: u16 = 53;
@@ -53,8 +52,6 @@ struct Shared {
     slots: usize,
     zone: RwLock<Zone>,
     clients: Mutex<Clients>,
-    /// The names for the next [`Event::Hidden`].
-    hidden: Mutex<BTreeSet<String>>,
     /// Wakes the queries that wait until their sender's namespace is known
     /// (`Client::awaits_names`).
     clients_changed: Notify,
@@ -73,10 +70,6 @@ impl Shared {
         self.zone.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn hidden(&self) -> MutexGuard<'_, BTreeSet<String>> {
-        self.hidden.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn clients(&self) -> MutexGuard<'_, Clients> {
         self.clients.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -90,9 +83,8 @@ pub enum Event {
     /// How many queries or connections have found no free slot, by container. `None` stands for
     /// unknown senders.
     Refused(Vec<(Option<IpAddr>, u64)>),
-    /// No container has these names, but they were not forwarded, because each ends in the
-    /// namespace of its client.
-    Hidden(BTreeSet<String>),
+    /// The names of the containers that are gone have changed, and should be saved.
+    Former(Vec<FormerName>),
 }
 
 /// A handle to the DNS server. Dropping it ends the server's thread.
@@ -169,6 +161,11 @@ impl NameServer {
         *self.shared.clients() = clients;
         self.shared.clients_changed.notify_waiters();
         self.shared.clients_set.notify_one();
+    }
+
+    /// Returns the former names, if they have changed since the last [`Event::Former`].
+    pub fn take_former(&self) -> Option<Vec<FormerName>> {
+        self.shared.zone_mut().take_former()
     }
 
     /// Waits for the next event. Returns `None` if the server's thread has died. Cancel safe.

@@ -43,5 +43,6 @@ pub use answer::{Reply, Transport, failure, reply};
 pub use clients::{Client, Clients};
 pub use io::{Event, NameServer, container_resolv_conf};
 pub use scope::{Directory, Reach, Scope};
+pub use zone::former::FormerName;
 pub use zone::nearest::SiteId;
 pub use zone::{Named, Zone};

@@ -1,7 +1,7 @@
 //! The names and addresses of all containers, indexed for forward and reverse lookups.
 
+pub(crate) mod former;
 pub(crate) mod nearest;
-mod withheld;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -11,7 +11,7 @@ use ipnet::IpNet;
 use weft_api::{DNS_DOMAIN, Registration, best_name_first, dns_name, full_name, split_name};
 use weft_gossip::PeerName;
 
-use super::{Directory, Reach, Scope, reverse};
+use super::{Directory, FormerName, Reach, Scope, reverse};
 
 /// A container that has DNS names.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -98,7 +98,7 @@ pub struct Zone {
     by_namespace: BTreeMap<Box<str>, Holders>,
     /// Two hosts announce the same address while it moves.
     by_address: BTreeMap<IpAddr, Holders>,
-    departed: withheld::Departed,
+    former: former::Former,
 }
 
 /// The result of looking up a name in one of this server's zones.
@@ -151,14 +151,15 @@ impl Zone {
         }
         for old in gone.values() {
             self.unindex(old);
-            self.departed.add(old);
         }
+        self.add_former(gone.values().flat_map(|old| FormerName::all_of(old)));
         if !containers.is_empty() {
             self.of_peer.insert(peer, containers);
         }
     }
 
     fn index(&mut self, container: &Arc<Named>) {
+        self.former.handle_started(container);
         for name in container.short_names() {
             insert(&mut self.by_name, name.into(), container);
         }
@@ -264,9 +265,8 @@ impl Zone {
         if let Some(prefix) = name.strip_suffix(DNS_DOMAIN)
             && let Some(name) = prefix.strip_suffix('.')
         {
-            let containers = self.in_domain(name, scope).unwrap_or_default();
-            let addresses = best_addresses(&containers, &self.unreachable);
-            let mut found = Found::forward(DNS_DOMAIN, addresses);
+            let addresses = self.addresses(name, self.in_domain(name, scope), scope);
+            let mut found = Found::forward(DNS_DOMAIN, addresses.unwrap_or_default());
             // NXDOMAIN would deny all the names below it (RFC 8020).
             found.exists = found.exists || self.has_names_below(name);
             return Some(found);
@@ -277,10 +277,23 @@ impl Zone {
 
         // Any other name is ours only if a container has it, or if it is withheld. It is then a
         // zone of its own.
-        let withheld = || self.withholds(name, scope).then(Vec::new);
-        let containers = self.without_domain(name, scope).or_else(withheld)?;
-        let addresses = best_addresses(&containers, &self.unreachable);
-        Some(Found::forward(name, addresses))
+        let withheld = || self.withholds(name, scope).then(BTreeSet::new);
+        let addresses = self.addresses(name, self.without_domain(name, scope), scope);
+        Some(Found::forward(name, addresses.or_else(withheld)?))
+    }
+
+    /// Returns the addresses of a name's holders. A host does not stand in for a stopped container.
+    fn addresses(
+        &self,
+        name: &str,
+        holders: Option<Vec<&Named>>,
+        scope: Scope<'_>,
+    ) -> Option<BTreeSet<IpAddr>> {
+        let holders = holders?;
+        if holders.iter().any(|holder| holder.is_host) && self.former.has(name, scope) {
+            return Some(BTreeSet::new());
+        }
+        Some(best_addresses(&holders, &self.unreachable))
     }
 
     /// Whether the part of a name before [`DNS_DOMAIN`] is a namespace, or the end of an alias in

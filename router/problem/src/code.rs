@@ -251,9 +251,6 @@ codes! {
     /// An alias is the qualified name of another namespace, or Podman's resolver answers before
     /// Weft's.
     NameShadowed = "name-shadowed" [],
-    /// A container has looked up a name that ends in its own namespace, and that no container has.
-    /// Weft does not forward such a name, even if it is a public one.
-    NameWithheld = "name-withheld" [],
     /// A Docker container has a static address from which Weft also allocates, so it may not start
     /// after a reboot.
     StaticAddressUnprotected = "static-address-unprotected" [],

@@ -301,3 +301,26 @@ pub struct PodEgress {
     #[prost(string, repeated, tag = "3")]
     pub pods: Vec<String>,
 }
+
+/// The file `names`: the DNS names of the containers that are gone.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct FormerNames {
+    #[prost(message, repeated, tag = "1")]
+    pub names: Vec<FormerName>,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct FormerName {
+    #[prost(string, tag = "1")]
+    pub name: String,
+    #[prost(string, optional, tag = "2")]
+    pub namespace: Option<String>,
+    #[prost(string, optional, tag = "3")]
+    pub network: Option<String>,
+    #[prost(bool, tag = "4")]
+    pub is_private: bool,
+    #[prost(bool, tag = "5")]
+    pub is_alias: bool,
+    #[prost(uint32, tag = "6")]
+    pub hours: u32,
+}

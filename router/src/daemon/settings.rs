@@ -22,6 +22,7 @@ use crate::peers::datapath::{DatapathConfig, Plaintext};
 use crate::peers::entries::LinkRates;
 use crate::store::State;
 use crate::store::io::{self as store, Loaded, Store};
+use crate::store::names;
 
 /// Decodes the saved state, and increments the incarnation, so that the record of this run
 /// supersedes those of earlier runs.
@@ -55,13 +56,19 @@ pub(super) fn log_start(config: &Config, me: PeerName, incarnation: u64, psk: &P
 }
 
 /// Starts the DNS server, unless it is disabled.
-pub(super) fn name_server(config: &Config) -> anyhow::Result<Option<(NameServer, SocketFile)>> {
+pub(super) fn name_server(
+    config: &Config,
+    store: &Store,
+    loaded: &Loaded,
+) -> anyhow::Result<Option<(NameServer, SocketFile)>> {
     if !config.dns {
         return Ok(None);
     }
     let (plugin, file) = bind_private(&weft_api::dns_socket(&config.socket), SockType::Stream)?;
     let bridge = config.bridge.as_str().to_owned();
-    let zone = Zone::new(config.ranges().collect());
+    let mut zone = Zone::new(config.ranges().collect());
+    let state = loaded.state(&config.state_dir)?;
+    zone.add_former(names::decode(&store.names(), state));
     let server = NameServer::spawn(bridge, plugin, zone, config.dns_pending_limit.into())?;
     Ok(Some((server, file)))
 }

@@ -10,7 +10,8 @@ impl Node {
     pub fn handle_name_server(&mut self, event: weft_dns::Event, now: Instant) {
         match event {
             weft_dns::Event::State(result) => self.observed.name_server = Some(result),
-            weft_dns::Event::Hidden(names) => self.observed.hidden_names.add(names, now),
+            // The daemon saves these.
+            weft_dns::Event::Former(_) => {}
             weft_dns::Event::Refused(queries) => {
                 self.observed
                     .drops

@@ -12,7 +12,6 @@ use weft_sleeve::dataplane;
 use super::drops::ReportedDrops;
 use crate::api::CallId;
 use crate::containers::duplicates::Duplicates;
-use crate::containers::hidden_names::HiddenNames;
 
 /// State that the control plane keeps only for status output.
 #[derive(Debug, Default)]
@@ -37,8 +36,6 @@ pub(crate) struct Observations {
     /// Whether the DNS server is listening, or why not; `None` before its first attempt and with
     /// `--no-dns`.
     pub(crate) name_server: Option<Result<(), nix::errno::Errno>>,
-    /// The names that the DNS server has kept from other resolvers.
-    pub(crate) hidden_names: HiddenNames,
     /// The problems that `weft-kube` has found.
     pub(crate) kube_problems: Vec<weft_api::Problem>,
     /// The networks that may hold the cluster IPs of services; `None` until `weft-kube` has sent

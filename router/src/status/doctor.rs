@@ -81,8 +81,6 @@ impl Overview<'_> {
         let network = self.network;
 
         add(findings, self.observed.reload_problem.clone());
-        let hidden = &self.observed.hidden_names;
-        add(findings, hidden.problems(self.names, self.now));
         add(findings, containers.duplicate_problems(network, is_full));
 
         add(findings, self.docker.line(containers, host, self.now));

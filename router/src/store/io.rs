@@ -10,6 +10,7 @@
 //! directory       the records of the other peers, with the same header; written for new members,
 //!                 or by `pacing.rs`
 //! pods            the Kubernetes pods of other nodes, while there are policies (`io/journal.rs`)
+//! names           the DNS names of the containers that are gone, with the same header
 //! *.damaged       a generation that was found damaged, kept for inspection
 //! needs-secret    the router has run with a secret (see `io/protection.rs`)
 //! ```
@@ -49,8 +50,9 @@ const DAMAGED: &str = "state.damaged";
 const PREVIOUS_DAMAGED: &str = "state.previous.damaged";
 const DIRECTORY: &str = "directory";
 const PODS: &str = "pods";
+const NAMES: &str = "names";
 /// All files that may be in the directory, except the lock and the mark of `protection.rs`.
-pub(super) const FILES: [&str; 11] = [
+pub(super) const FILES: [&str; 13] = [
     IDENTITY,
     "identity.new",
     CURRENT,
@@ -62,6 +64,8 @@ pub(super) const FILES: [&str; 11] = [
     "directory.new",
     PODS,
     "pods.new",
+    NAMES,
+    "names.new",
 ];
 
 /// Why the state directory cannot be used.
@@ -237,10 +241,19 @@ impl Store {
 
     /// Returns the records of the other peers; empty if they cannot be read.
     pub fn directory(&self) -> Vec<u8> {
-        let Ok(Some(Ok(records))) = read_sealed(&self.dir.join(DIRECTORY)) else {
+        self.cache(DIRECTORY)
+    }
+
+    /// Returns the names of the containers that are gone; empty if they cannot be read.
+    pub fn names(&self) -> Vec<u8> {
+        self.cache(NAMES)
+    }
+
+    fn cache(&self, name: &str) -> Vec<u8> {
+        let Ok(Some(Ok(file))) = read_sealed(&self.dir.join(name)) else {
             return Vec::new();
         };
-        records.bytes
+        file.bytes
     }
 
     /// Returns the records in the journal of pods, up to the first damaged one.

@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::{Event, Shared, Sockets, upstream};
-use crate::answer::{failure, hidden_name, refusal};
+use crate::answer::{failure, refusal};
 use crate::slots::Slots;
 use crate::{Client, Reply, Transport};
 
@@ -25,8 +25,8 @@ const NAMES_TIMEOUT: Duration = Duration::from_secs(2);
 /// exists.
 const INTERVAL: Duration = Duration::from_secs(1);
 const HOUR: Duration = Duration::from_secs(3600);
-/// The most hidden names in one report.
-const HIDDEN_LIMIT: usize = 16;
+/// How many former names are reported per [`INTERVAL`], on average. Each report is written whole.
+const FORMER_RATE: usize = 64;
 /// The maximum size of a UDP query, in bytes. Longer datagrams are truncated.
 const MAX_QUERY_SIZE: usize = 4096;
 
@@ -63,6 +63,7 @@ pub(super) async fn serve(
     hours.reset(); // The first tick would come at once.
     let mut buffer = vec![0; MAX_QUERY_SIZE];
     let mut is_accepting = true;
+    let mut reported: usize = 0;
     loop {
         tokio::select! {
             received = udp.recv_from(&mut buffer) => {
@@ -99,9 +100,10 @@ pub(super) async fn serve(
                     permit.send(Event::Refused(losses));
                     continue;
                 }
-                let hidden = std::mem::take(&mut *shared.hidden());
-                if !hidden.is_empty() {
-                    permit.send(Event::Hidden(hidden));
+                reported = reported.saturating_sub(FORMER_RATE);
+                if reported == 0 && let Some(names) = shared.zone_mut().take_former() {
+                    reported = names.len();
+                    permit.send(Event::Former(names));
                 }
             }
         }
@@ -148,17 +150,7 @@ pub(super) fn reply(shared: &Shared, sender: IpAddr, query: &[u8], transport: Tr
     // The clients are not locked during the lookup.
     let client = shared.clients().get(sender).cloned();
     let scope = client.as_deref().map(Client::scope).unwrap_or_default();
-    let zone = shared.zone();
-    let reply = crate::reply(&zone, scope, query, transport);
-    if let Reply::Answer(response) = &reply
-        && let Some(name) = hidden_name(&zone, scope, response)
-    {
-        let mut hidden = shared.hidden();
-        if hidden.len() < HIDDEN_LIMIT {
-            hidden.insert(name);
-        }
-    }
-    reply
+    crate::reply(&shared.zone(), scope, query, transport)
 }
 
 pub(super) fn awaits_names(shared: &Shared, sender: IpAddr) -> bool {

@@ -334,16 +334,3 @@ fn rules_that_follow_remote_containers_equal_those_computed_from_nothing() {
     }
     assert!(changes > 50, "the rules have changed only {changes} times");
 }
-
-#[test]
-fn a_name_that_a_namespace_hides_from_itself_is_reported_until_a_container_has_it() {
-    let mut bench = Bench::new();
-    let hidden = weft_dns::Event::Hidden(["go.dev".to_owned()].into());
-    bench.node.handle_name_server(hidden, bench.now);
-    assert_eq!(bench.assert_problem(Code::NameWithheld).subject, "go.dev");
-
-    bench.attached("c1");
-    bench.call(set_name("c1", "go.dev"));
-    let problems = bench.node.status(bench.now).problems;
-    assert!(problems.iter().all(|one| one.code != Code::NameWithheld));
-}

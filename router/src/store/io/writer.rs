@@ -6,7 +6,7 @@ use std::thread::{self, JoinHandle};
 
 use tokio::sync::oneshot;
 
-use super::{DIRECTORY, PODS, Store, StoreError, journal};
+use super::{DIRECTORY, NAMES, PODS, Store, StoreError, journal};
 use crate::io::or_never;
 use crate::policy::JournalWrite;
 
@@ -26,6 +26,8 @@ pub(super) enum WriteRequest {
     /// Write the peer records. Errors are ignored, because this only refreshes a cache. A change of
     /// the members is written with `State`.
     Directory(Vec<u8>),
+    /// Write the names of the containers that are gone. Errors are ignored.
+    Names(Vec<u8>),
     /// Only flush the journal of pods, as every request does.
     Pods,
 }
@@ -94,6 +96,13 @@ impl Writer {
     pub fn write_directory(&self, records: Vec<u8>) {
         if let Some(requests) = &self.requests {
             let _ = requests.try_send(WriteRequest::Directory(records));
+        }
+    }
+
+    /// Queues a write of the former names. It is skipped if the queue is full.
+    pub fn write_names(&self, names: Vec<u8>) {
+        if let Some(requests) = &self.requests {
+            let _ = requests.try_send(WriteRequest::Names(names));
         }
     }
 
@@ -168,6 +177,7 @@ fn run_writer(requests: Receiver<WriteRequest>, pods: &journal::Queue, store: St
                 let _ = reply.send(result);
             }
             WriteRequest::Directory(records) => drop(store.replace(DIRECTORY, &records)),
+            WriteRequest::Names(names) => drop(store.replace(NAMES, &names)),
         }
     }
     store

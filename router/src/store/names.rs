@@ -1,0 +1,64 @@
+//! The format of the file with the DNS names of the containers that are gone.
+
+use weft_dns::{FormerName, Named};
+use weft_gossip::schema::Message as _;
+use weft_schema::state as wire;
+
+use super::State;
+
+pub(crate) fn encode(names: Vec<FormerName>) -> Vec<u8> {
+    let to_wire = |former: FormerName| wire::FormerName {
+        name: former.name,
+        namespace: former.namespace,
+        network: former.network,
+        is_private: former.is_private,
+        is_alias: former.is_alias,
+        hours: former.hours,
+    };
+    let names = names.into_iter().map(to_wire).collect();
+    wire::FormerNames { names }.encode_to_vec()
+}
+
+/// Returns the names in the file, and those of the saved containers, which may have ended while the
+/// router was away. An unreadable file counts as empty.
+pub(crate) fn decode(file: &[u8], state: State) -> Vec<FormerName> {
+    let from_wire = |former: wire::FormerName| FormerName {
+        name: former.name,
+        namespace: former.namespace,
+        network: former.network,
+        is_private: former.is_private,
+        is_alias: former.is_alias,
+        hours: former.hours,
+    };
+    let saved = wire::FormerNames::decode(file).unwrap_or_default().names;
+    let mut names = Vec::from_iter(saved.into_iter().map(from_wire));
+    for attachment in state.attachments {
+        names.extend(FormerName::all_of(&Named {
+            names: attachment.names.into_iter().collect(),
+            registration: attachment.registration,
+            ..Named::default()
+        }));
+    }
+    names
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_golden_file_keeps_its_meaning() {
+        let golden = include_str!("../../../tests/golden/0.3/names/former.hex");
+        let golden = hex::decode(golden.trim()).unwrap();
+        let names = vec![FormerName {
+            name: "db".to_owned(),
+            namespace: Some("shop".to_owned()),
+            network: Some("back".to_owned()),
+            is_private: true,
+            is_alias: true,
+            hours: 7,
+        }];
+        assert_eq!(decode(&golden, State::default()), names);
+        assert_eq!(encode(names), golden);
+    }
+}
