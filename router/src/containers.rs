@@ -24,6 +24,7 @@ pub(crate) mod index;
 pub mod io;
 mod leases;
 mod links;
+pub mod machine_names;
 pub mod mtu;
 pub(crate) mod names;
 pub(crate) mod neighbours;

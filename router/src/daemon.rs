@@ -555,6 +555,7 @@ impl Daemon {
                 Output::Reachable(peer, is_reachable) => {
                     self.with_name_server(|server| server.set_reachable(peer, is_reachable))
                 }
+                Output::Machines(all) => self.with_name_server(|server| server.set_machines(all)),
                 Output::Sites(sites) => self.with_name_server(|server| server.set_sites(sites)),
                 Output::Detached {
                     attachment,

@@ -12,6 +12,7 @@ use weft_api::{Code, Problem, Remedy};
 use weft_gossip::{ClusterEntry, EntryChange, PeerName};
 
 use crate::containers::entries::Reservation;
+use crate::containers::machine_names::MachineName;
 use crate::peers::network::Network;
 use crate::policy::entries::AppliedPolicy;
 use crate::routes::entries::{RouteApproval, RouteWithdrawal};
@@ -46,6 +47,8 @@ pub fn name(entry: &ClusterEntry) -> String {
         format!("route/{address}/{length}/{peer}")
     } else if let Some((peer, (address, length))) = entry.id::<RouteWithdrawal>() {
         format!("withdrawn-route/{address}/{length}/{peer}")
+    } else if let Some(name) = entry.id::<MachineName>() {
+        format!("name/{}", name.escape_debug())
     } else if let Some(address) = entry.id::<Reservation>() {
         format!("static-ip/{address}")
     } else {

@@ -727,6 +727,9 @@ impl Node {
         for command in self.held.take_commands().into_iter().rev() {
             self.outputs.push_front(Output::Data(command));
         }
+        if let Some(machines) = self.local.changed_machines(&self.peers.network) {
+            self.outputs.push_back(Output::Machines(machines));
+        }
         if let Some(clients) = self.local.changed_dns_clients() {
             self.outputs.push_back(Output::DnsClients(clients));
         }

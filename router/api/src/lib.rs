@@ -87,9 +87,9 @@ pub use membership::{
     Founded, IssuedToken, JoinedHost, ListedToken, RemovedPeer, Role, Sensitive, TokenState,
 };
 pub use names::{
-    DNS_ADDRESS, DNS_DOMAIN, NAMES_LIMIT, Registration, RuntimeNames, best_name_first,
-    container_name, default_name, dns_name, full_name, is_short_id, network_name, parse_full_name,
-    project_namespace, split_name,
+    DNS_ADDRESS, DNS_DOMAIN, NAMES_LIMIT, Registration, RuntimeNames, alias_name, best_name_first,
+    container_name, default_name, dns_name, full_name, is_short_id, machine_name, network_name,
+    parse_full_name, project_namespace, split_name,
 };
 pub use netns::{Descriptors, Namespace, NetnsError};
 pub use policy::{

@@ -30,8 +30,8 @@ pub const NAMES_LIMIT: usize = 32;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Registration {
-    /// At most [`Self::ALIAS_LIMIT`] DNS names, without the namespace. Reverse lookups prefer them,
-    /// in this order. They may repeat the container's other names.
+    /// At most [`Self::ALIAS_LIMIT`] DNS names or [wildcards](alias_name), without the namespace.
+    /// Reverse lookups prefer them, in this order. They may repeat the container's other names.
     pub aliases: Vec<String>,
     /// The name of the runtime's network. The containers of one network resolve each other's names
     /// across namespaces.
@@ -142,16 +142,12 @@ impl RuntimeNames {
     }
 
     fn add(&mut self, given: &str, namespace: Option<&str>, origin: Origin) {
-        let Some(name) = dns_name(given) else {
+        let Some(name) = alias_name(given) else {
             let shown = given.chars().take(Self::SHOWN_LENGTH).collect();
             self.unusable.insert(shown);
             return;
         };
-        // Names are stored relative to the domain, so `web.weft.internal` is the same as `web`.
-        let name = name
-            .strip_suffix(DNS_DOMAIN)
-            .and_then(|name| name.strip_suffix('.'))
-            .unwrap_or(&name);
+        let name = without_domain(&name);
         let full = container_name(name)
             .map(|name| full_name(&name, namespace))
             .filter(|full| self.full.len() < NAMES_LIMIT || self.full.contains(full));
@@ -207,6 +203,47 @@ fn fnv1a(text: &str) -> u64 {
 pub fn dns_name(name: &str) -> Option<String> {
     let name = name.strip_suffix('.').unwrap_or(name);
     (name.len() <= DOMAIN_LIMIT && name.split('.').all(is_label)).then(|| name.to_ascii_lowercase())
+}
+
+/// Like [`dns_name`], but also accepts a wildcard such as `*.apps.example`. That needs two labels,
+/// so that it cannot hide a whole top-level domain, and must lie outside [`DNS_DOMAIN`].
+pub fn alias_name(name: &str) -> Option<String> {
+    let Some(domain) = name.strip_prefix("*.") else {
+        return dns_name(name);
+    };
+    let wildcard = format!("*.{}", dns_name(domain).filter(|one| one.contains('.'))?);
+    (wildcard.len() <= DOMAIN_LIMIT && without_domain(&wildcard) == wildcard).then_some(wildcard)
+}
+
+/// Returns the name or wildcard of a machine as it is stored.
+///
+/// # Errors
+/// Says what to write instead.
+pub fn machine_name(name: &str) -> Result<String, &'static str> {
+    let Some(valid) = alias_name(name) else {
+        return Err(if name.contains('*') {
+            "a wildcard is '*.' before two or more labels outside weft.internal, as in \
+             '*.apps.example'"
+        } else {
+            "use labels of 1 to 63 letters, digits, hyphens and underscores, between dots"
+        });
+    };
+    let name = without_domain(&valid);
+    let last = name.rsplit('.').next().unwrap_or_default();
+    if last.bytes().all(|byte| byte.is_ascii_digit()) {
+        return Err("a name cannot end in a number; the name comes first, and then its address");
+    }
+    let is_reverse = name.ends_with("in-addr.arpa") || name.ends_with("ip6.arpa");
+    if is_reverse || name == DNS_DOMAIN || without_domain(name) != name {
+        return Err("that zone is reserved; choose another name");
+    }
+    Ok(name.to_owned())
+}
+
+/// Names are stored relative to the domain, so `web.weft.internal` is the same as `web`.
+fn without_domain(name: &str) -> &str {
+    let before = name.strip_suffix(DNS_DOMAIN);
+    before.and_then(|one| one.strip_suffix('.')).unwrap_or(name)
 }
 
 fn is_label(label: &str) -> bool {
@@ -321,6 +358,29 @@ mod tests {
             "",
         ] {
             assert_eq!(default_name(other.as_ref()), None, "{other}");
+        }
+    }
+
+    #[test]
+    fn a_machine_has_a_name_or_a_wildcard_of_two_labels() {
+        for (given, stored) in [
+            ("NAS.weft.internal.", "nas"),
+            ("nas.home.arpa", "nas.home.arpa"),
+            ("*.Apps.example.", "*.apps.example"),
+        ] {
+            assert_eq!(machine_name(given).as_deref(), Ok(stored));
+        }
+        let wildcards = [
+            "*",
+            "*.com",
+            "a.*.org",
+            "*a.b.org",
+            "*.*.a.org",
+            "*.weft.internal",
+        ];
+        let others = ["", "a b", "192.0.2.1", "weft.internal", "1.10.in-addr.arpa"];
+        for bad in wildcards.into_iter().chain(others) {
+            assert!(machine_name(bad).is_err(), "{bad}");
         }
     }
 

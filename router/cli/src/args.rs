@@ -10,7 +10,8 @@ use weft_gossip::Target;
 
 use super::value::{AddressArgument, ContainerName, Id, Label, Subnet, Timeout};
 pub(super) use cluster::{
-    Egress, EntriesCommand, NewToken, PolicyCommand, Publish, Renew, Route, Signing, TokenCommand,
+    Egress, EntriesCommand, Name, NewToken, PolicyCommand, Publish, Renew, Route, Signing,
+    TokenCommand,
 };
 pub(super) use launch::{Launch, RouterFlags, Setup};
 use weft_router::config::{InterfaceName, Nickname};
@@ -203,6 +204,8 @@ pub(super) enum Command {
     Egress(Egress),
     /// List the routed subnets, or approve that of a member
     Route(Route),
+    /// List the DNS names of machines, or add one
+    Name(Name),
     /// Install or remove the CNI plugin on this host
     #[command(subcommand)]
     Cni(CniCommand),

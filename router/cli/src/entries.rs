@@ -7,10 +7,11 @@
 use std::collections::BTreeSet;
 
 use serde::Serialize;
-use weft_api::{Request, Response};
+use weft_api::{EntryState, ListedEntry, Request, Response};
 use weft_gossip::ClusterEntry;
 use weft_gossip::schema::Read;
 use weft_router::containers::entries::Reservation;
+use weft_router::containers::machine_names::MachineName;
 use weft_router::entries::name;
 use weft_router::policy::entries::AppliedPolicy;
 use weft_router::routes::entries::{RouteApproval, RouteWithdrawal};
@@ -118,18 +119,28 @@ fn renew(context: &mut Context<'_>, arguments: &Renew) -> Result<ExitCode, CliEr
     Ok(ExitCode::Done)
 }
 
-/// Fetches the cluster ID and the entries.
-fn fetch(context: &Context<'_>) -> Result<(Option<String>, Vec<Row>), CliError> {
+pub(super) fn state(context: &Context<'_>) -> Result<EntryState, CliError> {
     let Response::ClusterEntries(state) = context.call(&Request::ClusterEntries)? else {
         return Err(CliError::Unexpected);
     };
+    Ok(state)
+}
+
+pub(super) fn decode(listed: &ListedEntry) -> Result<ClusterEntry, CliError> {
+    let bytes = hex::decode(&listed.entry).map_err(|_| CliError::Unexpected)?;
+    ClusterEntry::decode(&bytes).ok_or(CliError::Unexpected)
+}
+
+/// Fetches the cluster ID and the entries.
+fn fetch(context: &Context<'_>) -> Result<(Option<String>, Vec<Row>), CliError> {
+    let state = state(context)?;
     let mut rows = Vec::new();
     for listed in state.entries {
-        let bytes = hex::decode(&listed.entry).map_err(|_| CliError::Unexpected)?;
-        let entry = ClusterEntry::decode(&bytes).ok_or(CliError::Unexpected)?;
+        let entry = decode(&listed)?;
+        let length = listed.entry.len() / 2;
         rows.push(Row {
             name: name(&entry),
-            value: summary(&entry).unwrap_or_else(|| format!("unreadable, {} bytes", bytes.len())),
+            value: summary(&entry).unwrap_or_else(|| format!("unreadable, {length} bytes")),
             author: listed.author,
             awaits_signature: listed.awaits_signature,
         });
@@ -151,6 +162,8 @@ fn summary(entry: &ClusterEntry) -> Option<String> {
         Some(nickname)
     } else if let Some((_, Read::Present(Reservation { name, .. }))) = entry.read() {
         Some(name)
+    } else if let Some((_, Read::Present(MachineName(addresses)))) = entry.read() {
+        Some(crate::name::joined(&addresses))
     } else if let Some((_, Read::Present(RouteApproval))) = entry.read() {
         Some("approved".to_owned())
     } else if let Some((_, Read::Present(RouteWithdrawal))) = entry.read() {

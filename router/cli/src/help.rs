@@ -26,7 +26,7 @@ const GROUPS: [(&str, &[&str]); 4] = [
             "uninstall",
         ],
     ),
-    ("Addressing", &["expose", "hide", "egress", "route"]),
+    ("Addressing", &["expose", "hide", "egress", "route", "name"]),
     (
         "Troubleshooting",
         &["events", "capture", "map", "connectivity-test", "report"],

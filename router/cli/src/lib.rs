@@ -35,6 +35,7 @@ mod io;
 mod ipam;
 mod launch;
 mod map;
+mod name;
 mod outage;
 mod output;
 mod peer;
@@ -360,6 +361,7 @@ fn dispatch(
         Command::Policy(command) => policy::run(&mut context, command),
         Command::Publish(publish) => vip::publish(&mut context, publish),
         Command::Egress(egress) => vip::egress(&mut context, egress),
+        Command::Name(arguments) => name::run(&mut context, &arguments),
         Command::Route(route) => route::run(&mut context, &route),
         Command::Found { force } => context.call_and_show(&Request::Found { force }),
         Command::Prime(wait) => context.call_and_show(&Request::Prime {

@@ -62,7 +62,12 @@ pub fn reply(zone: &Zone, scope: Scope<'_>, query: &[u8], transport: Transport) 
     };
 
     let name = asked.qname().to_string().to_ascii_lowercase();
-    let Some(found) = zone.find_nearest(&name, scope) else {
+    let kind = asked.qtype();
+    let found = match zone.find_nearest(&name, scope) {
+        None if matches!(kind, Rtype::A | Rtype::AAAA) => zone.find_addresses(&name, scope),
+        found => found,
+    };
+    let Some(found) = found else {
         return Reply::Forward;
     };
 
@@ -70,7 +75,6 @@ pub fn reply(zone: &Zone, scope: Scope<'_>, query: &[u8], transport: Transport) 
     if query.opt().is_some_and(|opt| opt.version() != 0) {
         return Reply::Answer(error(&query, OptRcode::BADVERS));
     }
-    let kind = asked.qtype();
     let is_zone_transfer = matches!(kind, Rtype::AXFR | Rtype::IXFR);
     if is_zone_transfer || !matches!(asked.qclass(), Class::IN | Class::ANY) {
         return Reply::Answer(error(&query, OptRcode::REFUSED));

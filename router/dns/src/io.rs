@@ -31,7 +31,7 @@ use weft_api::DNS_ADDRESS;
 use weft_gossip::PeerName;
 use weft_gossip::io::supervisor::supervise;
 
-use crate::{Clients, FormerName, Named, SiteId, Zone};
+use crate::{Clients, FormerName, Machines, Named, SiteId, Zone};
 pub use upstream::container_resolv_conf;
 
 const PORT: u16 = 53;
@@ -149,6 +149,11 @@ impl NameServer {
     /// Sets whether frames reach the containers of a peer.
     pub fn set_reachable(&self, peer: PeerName, is_reachable: bool) {
         self.shared.zone_mut().set_reachable(peer, is_reachable);
+    }
+
+    /// Replaces the names of machines.
+    pub fn set_machines(&self, machines: Machines) {
+        self.shared.zone_mut().set_machines(machines);
     }
 
     /// Sets the order of the sites, nearest first.

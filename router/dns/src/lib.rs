@@ -44,5 +44,6 @@ pub use clients::{Client, Clients};
 pub use io::{Event, NameServer, container_resolv_conf};
 pub use scope::{Directory, Reach, Scope};
 pub use zone::former::FormerName;
+pub use zone::machines::Machines;
 pub use zone::nearest::SiteId;
 pub use zone::{Named, Zone};

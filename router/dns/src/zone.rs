@@ -1,6 +1,7 @@
 //! The names and addresses of all containers, indexed for forward and reverse lookups.
 
 pub(crate) mod former;
+pub(crate) mod machines;
 pub(crate) mod nearest;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -99,6 +100,8 @@ pub struct Zone {
     /// Two hosts announce the same address while it moves.
     by_address: BTreeMap<IpAddr, Holders>,
     former: former::Former,
+    /// `None` until they are known.
+    machines: Option<machines::Machines>,
 }
 
 /// The result of looking up a name in one of this server's zones.
@@ -229,6 +232,7 @@ impl Zone {
             .registration
             .aliases
             .iter()
+            .filter(|alias| !alias.starts_with('*'))
             .map(|alias| full_name(alias, container.namespace()));
         let mut names = aliases
             .chain(best_name_first(&container.names))
@@ -265,7 +269,8 @@ impl Zone {
         if let Some(prefix) = name.strip_suffix(DNS_DOMAIN)
             && let Some(name) = prefix.strip_suffix('.')
         {
-            let addresses = self.addresses(name, self.in_domain(name, scope), scope);
+            let addresses =
+                self.addresses(name, self.in_domain(name, scope), self.machine(name), scope);
             let mut found = Found::forward(DNS_DOMAIN, addresses.unwrap_or_default());
             // NXDOMAIN would deny all the names below it (RFC 8020).
             found.exists = found.exists || self.has_names_below(name);
@@ -275,25 +280,33 @@ impl Zone {
             return self.find_reverse(name, network, scope);
         }
 
-        // Any other name is ours only if a container has it, or if it is withheld. It is then a
-        // zone of its own.
+        // Any other name is ours only if a container or a machine has it, or if it is withheld. It
+        // is then a zone of its own.
         let withheld = || self.withholds(name, scope).then(BTreeSet::new);
-        let addresses = self.addresses(name, self.without_domain(name, scope), scope);
+        let machine = self.machine(name).filter(|_| !name.contains('.'));
+        let addresses = self.addresses(name, self.without_domain(name, scope), machine, scope);
         Some(Found::forward(name, addresses.or_else(withheld)?))
     }
 
-    /// Returns the addresses of a name's holders. A host does not stand in for a stopped container.
+    /// Chooses among the holders of a name: containers come first, then a machine, then hosts.
+    /// Neither of these stands in for a stopped container.
     fn addresses(
         &self,
         name: &str,
         holders: Option<Vec<&Named>>,
+        machine: Option<&BTreeSet<IpAddr>>,
         scope: Scope<'_>,
     ) -> Option<BTreeSet<IpAddr>> {
-        let holders = holders?;
-        if holders.iter().any(|holder| holder.is_host) && self.former.has(name, scope) {
-            return Some(BTreeSet::new());
+        let is_hosts = holders.iter().flatten().any(|holder| holder.is_host);
+        let addresses = holders.map(|all| best_addresses(&all, &self.unreachable));
+        if addresses.is_some() && !is_hosts {
+            return addresses;
         }
-        Some(best_addresses(&holders, &self.unreachable))
+        let mut addresses = machine.cloned().or(addresses)?;
+        if self.former.has(name, scope) {
+            addresses.clear();
+        }
+        Some(addresses)
     }
 
     /// Whether the part of a name before [`DNS_DOMAIN`] is a namespace, or the end of an alias in

@@ -38,6 +38,7 @@ pub enum Kind {
     RouteWithdrawal = 44,
     MulticastGroups = 46,
     LinkRates = 48,
+    MachineName = 49,
     PublishedPorts = 50,
     HostEgress = 51,
     Forwarder = 52,

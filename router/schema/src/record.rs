@@ -393,3 +393,10 @@ pub struct RoutedSubnet {
     #[prost(bool, tag = "2")]
     pub uses_default_route: bool,
 }
+
+/// The addresses of a machine, by which DNS answers the name in the entry's ID.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct MachineName {
+    #[prost(bytes, repeated, tag = "1")]
+    pub addresses: Vec<Vec<u8>>,
+}

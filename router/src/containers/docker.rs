@@ -273,7 +273,7 @@ fn unusable_names(heartbeat: &DockerHeartbeat, container: &Attachment) -> Option
     );
     let remedy = format!(
         "use at most {} names of up to 253 characters, with 1 to 63 letters, digits, hyphens and \
-         underscores between dots",
+         underscores between dots; a wildcard needs two labels after `*.`",
         Registration::ALIAS_LIMIT
     );
     Some(Problem::warning(Code::NameUnusable, name, message, remedy))

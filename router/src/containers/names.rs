@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use weft_api::{
-    ApiError, NAMES_LIMIT, Registration, best_name_first, dns_name, full_name, parse_full_name,
-    split_name,
+    ApiError, NAMES_LIMIT, Registration, alias_name, best_name_first, dns_name, full_name,
+    parse_full_name, split_name,
 };
 use weft_fastpath::MacAddr;
 use weft_gossip::{Mesh, PeerName, RecordEntries};
@@ -32,7 +32,8 @@ const LENGTH_PREFIX: usize = 3;
 /// Returns a registration without the names that are malformed or exceed the limit.
 pub(super) fn usable(mut registration: Registration) -> Registration {
     let is_valid = |name: &String| dns_name(name).as_ref() == Some(name);
-    registration.aliases.retain(is_valid);
+    let is_alias = |name: &String| alias_name(name).as_ref() == Some(name);
+    registration.aliases.retain(is_alias);
     registration.aliases.truncate(Registration::ALIAS_LIMIT);
     registration.network_only.retain(is_valid);
     registration.network_only.truncate(NAMES_LIMIT);

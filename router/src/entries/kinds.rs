@@ -11,6 +11,7 @@ use weft_ipam::ring::Segment;
 use weft_schema::Kind;
 
 use crate::containers::entries::{Container, Registered, Reservation};
+use crate::containers::machine_names::MachineName;
 use crate::containers::mtu::ContainerMtu;
 use crate::peers::datapath::Offer;
 use crate::peers::entries::{
@@ -41,6 +42,7 @@ pub fn reencode(entry: RawEntry<'_>) -> Option<Result<Vec<u8>, Unreadable>> {
         Kind::Offer => entry.reencode::<Offer>(),
         Kind::Endpoint => entry.reencode::<Endpoint>(),
         Kind::MulticastGroups => entry.reencode::<MulticastGroups>(),
+        Kind::MachineName => entry.reencode::<MachineName>(),
         Kind::Container => entry.reencode::<Container>(),
         Kind::LinkQuality => entry.reencode::<LinkQuality>(),
         Kind::LinkRates => entry.reencode::<LinkRates>(),

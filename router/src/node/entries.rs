@@ -10,6 +10,7 @@ use weft_gossip::{AdminError, ClusterEntries, ClusterEntry, EntryError};
 
 use super::calls::{Attempt, Calls, Success, reject};
 use crate::api::{Failure, done};
+use crate::containers::machine_names::MachineName;
 use crate::entries::{self, author, conflict, unreachable_peer};
 use crate::peers::entries::Software;
 use crate::peers::network::joining;
@@ -40,6 +41,11 @@ impl Calls<'_> {
         for entry in &entries {
             if let Some((id, policy)) = entry.read::<AppliedPolicy>() {
                 policies.insert(id, policy.into_result().map_err(|_| unreadable())?);
+            } else if let Some((name, machine)) = entry.read::<MachineName>() {
+                if let Some(machine) = machine.into_result().map_err(|_| unreadable())? {
+                    machine.check(&name, &self.local.names)?;
+                    self.check_all_have([0, 3], "the name of a machine")?;
+                }
             } else if let Some((ports, to)) = Ports::read(entry) {
                 published.insert(ports, to.map_err(|_| unreadable())?);
             } else if let Some(((name, _), egress)) = entry.read::<Egress>() {

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 use weft_api::ApiError;
-use weft_dns::Clients;
+use weft_dns::{Clients, Machines};
 use weft_fastpath::drops::Subject;
 use weft_fastpath::{ContainerLink, Desired, SecondaryInterfaces};
 use weft_gossip::PeerName;
@@ -21,6 +21,7 @@ use crate::config::Settings;
 use crate::containers::attachments::{Attachment, LinkKey};
 use crate::containers::docker::{DockerPlugin, MemberFeed};
 use crate::containers::index::NameIndex;
+use crate::containers::machine_names;
 use crate::containers::neighbours::Neighbours;
 use crate::containers::reservations::Reservations;
 use crate::containers::{AttachRequest, Containers, HostState};
@@ -61,6 +62,8 @@ pub(super) struct LocalHost {
     pub(super) policies: PolicyEngine,
     /// Tracks whether the DNS server has the current local containers and their policies.
     pub(super) dns_clients: DnsClients,
+    /// Whether the DNS server has the current names of machines.
+    has_sent_machines: bool,
     /// The connections that policies have denied.
     pub(super) denials: Denials,
     /// The VIPs for ingress and egress.
@@ -89,6 +92,7 @@ impl LocalHost {
         Self {
             policies: PolicyEngine::new(state.policies, mesh, policies, seed),
             dns_clients: DnsClients::default(),
+            has_sent_machines: false,
             denials: Denials::default(),
             routes,
             is_snooping: false,
@@ -323,6 +327,7 @@ impl LocalHost {
             crate::entries::log(change, |peer| peers.network.nickname(peer));
         }
         let mesh = &peers.network.mesh;
+        self.has_sent_machines = false;
         self.reservations.read(mesh, &mut peers.addresses, now);
         self.routes.inputs_changed();
         self.vips.set_config(self.vips.kubernetes().clone(), mesh);
@@ -430,6 +435,13 @@ impl LocalHost {
             self.policies.end_inheritance();
             self.members.handle_caught_up();
         }
+    }
+
+    /// Returns the names of machines if the cluster entries have changed.
+    pub(super) fn changed_machines(&mut self, network: &Network) -> Option<Machines> {
+        let was_sent = std::mem::replace(&mut self.has_sent_machines, true);
+        let is_due = self.settings.kernel.dns && !was_sent;
+        is_due.then(|| machine_names::read(network.mesh.cluster_entries()))
     }
 
     /// Returns the DNS server's list of clients if it has changed.

@@ -77,6 +77,8 @@ pub enum Output {
     Names(PeerName, Vec<Arc<Named>>),
     /// Tell the DNS server whether frames reach the containers of a peer.
     Reachable(PeerName, bool),
+    /// Give the DNS server the names of machines.
+    Machines(weft_dns::Machines),
     /// Give the DNS server the sites, nearest first.
     Sites(Vec<weft_dns::SiteId>),
     /// Give the DNS server the local containers and their policies.

@@ -44,6 +44,7 @@ fn words(outputs: &[Output]) -> Vec<&'static str> {
         | Output::Data(_)
         | Output::Names(..)
         | Output::Reachable(..)
+        | Output::Machines(_)
         | Output::Sites(_)
         | Output::Detached { .. }
         | Output::DnsClients(_)

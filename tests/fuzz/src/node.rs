@@ -241,6 +241,7 @@ impl World {
             | Output::Data(_)
             | Output::Names(..)
             | Output::Reachable(..)
+            | Output::Machines(_)
             | Output::Sites(_)
             | Output::Detached { .. }
             | Output::DnsClients(_)

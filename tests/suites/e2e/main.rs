@@ -45,6 +45,7 @@ mod leave;
 mod liveness;
 mod local_user;
 mod log;
+mod machine_names;
 mod membership;
 mod monitoring;
 mod mtu;

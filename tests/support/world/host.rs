@@ -381,6 +381,7 @@ impl Host {
             }
             Output::Names(..)
             | Output::Reachable(..)
+            | Output::Machines(_)
             | Output::Sites(_)
             | Output::Detached { .. }
             | Output::DnsClients(_) => {} // DNS and events are not simulated

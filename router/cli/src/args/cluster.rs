@@ -160,6 +160,21 @@ pub(crate) struct Egress {
 }
 
 #[derive(Debug, Group)]
+pub(crate) struct Name {
+    /// A name such as nas, or a wildcard such as '*.apps.example'. Omit to list the names
+    #[arg(value_name = "NAME", value_parser = weft_api::machine_name)]
+    pub name: Option<String>,
+    /// Its IPv4 or IPv6 addresses, which replace any earlier ones
+    #[arg(value_name = "ADDRESS")]
+    pub addresses: Vec<std::net::IpAddr>,
+    /// Remove the name
+    #[arg(long, requires = "name", conflicts_with = "addresses")]
+    pub remove: bool,
+    #[command(flatten)]
+    pub signing: Signing,
+}
+
+#[derive(Debug, Group)]
 pub(crate) struct Route {
     /// A subnet in the host's --routed-subnets. Omit to list the routes in use
     #[arg(value_name = "CIDR", requires = "peer")]

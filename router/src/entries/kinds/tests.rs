@@ -23,6 +23,7 @@ use crate::policy::host_ports::Publisher;
 use crate::vip::election::CandidateState;
 use crate::vip::ports::{Place, Ports};
 
+const MACHINE_NAME: &str = include_str!("../../../../tests/golden/0.3/entries/machine-name.txt");
 const ROUTER: &str = include_str!("../../../../tests/golden/0.1/entries/router.txt");
 const REGISTRATION: &str = include_str!("../../../../tests/golden/0.1/entries/registration.txt");
 const HOST_PORTS: &str = include_str!("../../../../tests/golden/0.1/entries/host-ports.txt");
@@ -36,6 +37,7 @@ const PORTS: &str = include_str!("../../../../tests/golden/0.3/entries/ports.txt
 const HOST_EGRESS: &str = include_str!("../../../../tests/golden/0.3/entries/host-egress.txt");
 /// Every golden file with entries.
 const FILES: &[&str] = &[
+    MACHINE_NAME,
     HOST_EGRESS,
     PORTS,
     ROUTER,
@@ -581,6 +583,14 @@ fn every_kind_has_a_golden_entry() {
         .is_some()
     };
     assert_eq!(pinned, (0..=u16::MAX).filter(is_known).collect());
+}
+
+#[test]
+fn a_machine_name_keeps_its_meaning() {
+    let mut golden = Golden::parse(MACHINE_NAME);
+    let addresses = [parse("192.0.2.50"), parse("2001:db8::50")].into();
+    golden.entry("machine-name", &"nas".to_owned(), &MachineName(addresses));
+    golden.finish();
 }
 
 #[test]

@@ -76,7 +76,11 @@ fn containers_resolve_with_any_options_behind_a_firewall_and_through_restarts() 
         shell(hosts[0].netns(), FIREWALL)?;
         let exposed = first_address(&hosts[1].expect(&["expose"])?)?;
 
-        run(&there, "remote", "--network mynet")?;
+        run(
+            &there,
+            "remote",
+            "--network mynet --network-alias *.apps.example",
+        )?;
         let (_, remote) = enter(&there, "remote")?;
         words(&here, "network create local")?;
         run(&here, "bridged", "--network local")?;
@@ -98,6 +102,7 @@ fn containers_resolve_with_any_options_behind_a_firewall_and_through_restarts() 
         ] {
             wait_answer(client, "remote", remote)?;
             wait_answer(client, hosts[1].name(), exposed)?;
+            wait_answer(client, "wiki.apps.example", remote)?;
             wait_answer(client, "example.org", external)?;
         }
         wait_answer(&mixed, "bridged", bridged)?;

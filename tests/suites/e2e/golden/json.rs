@@ -72,6 +72,8 @@ const STEPS: &[(usize, &str, &str)] = &[
     (0, "publish.list", "weft publish"),
     (0, "egress", "weft egress web 192.0.2.51"),
     (0, "egress.list", "weft egress"),
+    (0, "name", "weft name nas 192.0.2.60"),
+    (0, "name.list", "weft name"),
     (0, "status", "weft status"),
     (0, "status.connections", "weft status connections"),
     (0, "status.peers", "weft status peers"),
