@@ -161,7 +161,14 @@ impl Stub {
             Next::Docker => RESOLVER,
             Next::Router => DNS_ADDRESS,
         };
-        let forwarded = self.forward(query, (server, DNS_PORT).into(), by_tcp);
+        let ask = |server| self.forward(query, SocketAddr::from((server, DNS_PORT)), by_tcp);
+        let forwarded = async {
+            match ask(server).await {
+                // With `live-restore`, the container runs on while Docker's resolver is gone.
+                Err(_) if server == RESOLVER && !resolver.has_servers => ask(DNS_ADDRESS).await,
+                result => result,
+            }
+        };
         match timeout(ANSWER_TIMEOUT, forwarded).await {
             Ok(Ok(response)) => response,
             Ok(Err(_)) | Err(_) => failure(query),
