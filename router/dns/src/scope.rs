@@ -70,9 +70,7 @@ impl Scope<'_> {
     /// Looks up a lowercase name that lacks the domain.
     pub fn resolve<'d>(self, name: &str, directory: &'d impl Directory) -> Option<Vec<&'d Named>> {
         let Some(owner) = self.owner(name, directory) else {
-            return self
-                .short(name, directory)
-                .or_else(|| self.with_network(name, directory));
+            return self.unqualified(name, directory);
         };
         // The whole name may also be an alias with a dot. `db.shop` then counts only for a
         // container in the namespace `shop`, so that no other can capture that namespace's names.
@@ -80,6 +78,16 @@ impl Scope<'_> {
             |holder: &Named| holder.namespace() == Some(owner) && self.shares_network(holder);
         self.resolve_in_domain(name, directory)
             .or_else(|| self.select(name, directory, is_owners_alias))
+    }
+
+    /// Looks up a name as if no namespace owned it.
+    pub(crate) fn unqualified<'d>(
+        self,
+        name: &str,
+        directory: &'d impl Directory,
+    ) -> Option<Vec<&'d Named>> {
+        self.short(name, directory)
+            .or_else(|| self.with_network(name, directory))
     }
 
     /// Looks up the part of a lowercase name before `weft.internal`, which is `NAME` or

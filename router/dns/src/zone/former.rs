@@ -205,6 +205,10 @@ impl Zone {
         let Some((name, namespace)) = full.split_once('.') else {
             return false;
         };
+        // Docker's resolver would answer with an alias that has no right to this name.
+        if scope.owner(full, self).is_some() && scope.unqualified(full, self).is_some() {
+            return true;
+        }
         if scope.namespace == Some(namespace) {
             let mut holders = self.holders(name).chain(self.former.holders(name));
             return holders.any(|holder| holder.namespace() == Some(namespace));
@@ -276,6 +280,16 @@ mod tests {
         assert!(is_forwarded(&zone, "openrouter.ai", "ai", "back"));
         assert!(is_forwarded(&zone, "web.dev", "blog", "front"));
         assert!(is_forwarded(&zone_after("a.com"), "a.com", "shop", "back"));
+    }
+
+    #[test]
+    fn an_alias_in_another_namespace_is_not_left_to_docker() {
+        let mut thief = container("web.blog");
+        thief.registration.aliases = vec!["db.shop".to_owned()];
+        let mut zone = Zone::default();
+        zone.replace(PEER, vec![thief, container("app.shop")]);
+        assert!(!is_forwarded(&zone, "db.shop", "shop", "back"));
+        assert!(is_forwarded(&zone, "db.shop", "shop", "front"));
     }
 
     #[test]
