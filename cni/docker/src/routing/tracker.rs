@@ -5,7 +5,7 @@
 //! looked at again, after growing pauses, until it has everything.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use weft_api::DockerMembers;
@@ -39,7 +39,7 @@ struct Tracked {
 impl Tracker {
     /// Returns the endpoints of a sandbox, in Docker's order.
     pub(crate) fn endpoints(&self, key: &str) -> Vec<Endpoint> {
-        self.connections(&key.into()).endpoints
+        self.connections(Path::new(key)).endpoints
     }
 
     /// Returns the endpoints of each container of which only `Join` has told the router.
@@ -54,7 +54,7 @@ impl Tracker {
         self.undescribed.contains(&endpoint.link.endpoint)
     }
 
-    fn connections(&self, key: &PathBuf) -> Connections {
+    fn connections(&self, key: &Path) -> Connections {
         let tracked = self.containers.get(key);
         tracked.map_or_else(Connections::default, |one| one.desired.connections.clone())
     }
@@ -117,7 +117,7 @@ impl Tracker {
 
     /// Notes that the namespace of a sandbox has appeared, or has changed.
     pub(crate) fn handle_changed(&mut self, key: &str, now: Instant) {
-        if let Some(tracked) = self.containers.get_mut(&PathBuf::from(key)) {
+        if let Some(tracked) = self.containers.get_mut(Path::new(key)) {
             tracked.changed_at = now;
             tracked.due_at = now;
         }
