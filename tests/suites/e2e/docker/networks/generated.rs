@@ -298,10 +298,6 @@ fn is_right(
     on_bridge: &BTreeSet<Endpoint>,
 ) -> bool {
     let client = &all[*client];
-    if client.networks.contains_key(LOCAL) {
-        // Weft's networks are searched before those of other drivers.
-        return found.is_empty() == on_bridge.is_empty();
-    }
     let mut holders = BTreeSet::new();
     for (at, one) in all.iter().enumerate() {
         for (network, alias) in &one.networks {
@@ -312,6 +308,10 @@ fn is_right(
     }
     let projects =
         |set: &BTreeSet<Endpoint>| BTreeSet::from_iter(set.iter().map(|(at, _)| all[*at].project));
+    if client.networks.contains_key(LOCAL) {
+        // Weft's networks are searched before those of other drivers.
+        return projects(&holders).len() > 1 || found.is_empty() == on_bridge.is_empty();
+    }
     if projects(&holders).len() < 2 {
         return found == on_bridge;
     }
