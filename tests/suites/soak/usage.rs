@@ -25,7 +25,10 @@ impl Usage {
             line.and_then(|line| line.split_whitespace().next()?.parse().ok())
                 .context("the router has ended")
         };
-        let files = read_dir(host.state_dir())?.filter_map(|entry| entry.ok()?.metadata().ok());
+        // The names of stopped containers stay for a day, and have a limit of their own.
+        let entries = read_dir(host.state_dir())?.flatten();
+        let entries = entries.filter(|entry| entry.file_name() != "names");
+        let files = entries.filter_map(|entry| entry.metadata().ok());
         let lines = |text: String| text.lines().count() as u64;
         let netns = host.netns();
         let fdb = netns.execute(
