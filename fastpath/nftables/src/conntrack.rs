@@ -4,6 +4,8 @@
 //! for as long as traffic keeps it alive. A rule change therefore affects an existing connection
 //! only once the entry is deleted.
 
+mod bypass;
+
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
@@ -13,6 +15,7 @@ use crate::io::socket::Socket;
 use crate::ip_version::IpVersion;
 use crate::uapi::{NFPROTO_UNSPEC, NFT_MSG_GETCHAIN, NFTA_CHAIN_TABLE};
 use crate::wire::{attribute, text};
+pub use bypass::Tuple;
 
 /// Constants from `linux/netfilter/nfnetlink_conntrack.h`.
 const NFNL_SUBSYS_CTNETLINK: u16 = 1;
