@@ -142,6 +142,14 @@ reference_in = $(CARGO) build --quiet $(PLAIN) \
   --bin weft --bin weft-docker --bin weft-kube --bin weft-connectivity && rm -rf $(1) && \
   docs/reference.sh $(TARGET)/debug $(1)
 
+### compiles the flow cache's eBPF programs into fastpath/cache/programs.o
+ebpf: setup
+	@fastpath/cache/programs/build.sh
+
+### fails if that file differs from its source
+check-ebpf: setup-check
+	@fastpath/cache/programs/build.sh --check
+
 ### regenerates docs/reference from the source
 reference: setup
 	$(call reference_in,docs/reference)

@@ -197,6 +197,7 @@ fn crates_depend_only_on_the_allowed_crates() -> Result<()> {
     let allowed: BTreeMap<&str, &[&str]> = BTreeMap::from([
         ("weft-gossip", &[][..]),
         ("weft-nftables", &[]),
+        ("weft-cache", &["weft-nftables", "weft-testbed"]),
         ("weft-policy", &[]),
         ("weft-mac", &[]),
         ("weft-problem", &[]),
@@ -215,6 +216,7 @@ fn crates_depend_only_on_the_allowed_crates() -> Result<()> {
             "weft-router",
             &[
                 "weft-api",
+                "weft-cache",
                 "weft-dns",
                 "weft-fastpath",
                 "weft-gossip",
@@ -447,7 +449,11 @@ fn the_docker_plugin_is_confined_like_the_router() -> Result<()> {
         "Memory",
     ];
     /// The plugin needs other values for these.
-    const OWN: [&str; 2] = ["RestrictAddressFamilies=", "RestrictNamespaces="];
+    const OWN: [&str; 3] = [
+        "RestrictAddressFamilies=",
+        "RestrictNamespaces=",
+        "SystemCallFilter=@system-service",
+    ];
     let router = std::fs::read_to_string(root()?.join("packages/weft.service"))?;
     let plugin = std::fs::read_to_string(root()?.join("packages/weft-docker.service"))?;
     let confining = router

@@ -53,6 +53,12 @@ case $1 in
   user-namespaces)
     try 'unshare --map-root-user --net ip link set lo up' "user namespaces are disabled"
     ;;
+  flow-cache)
+    "$0" root >/dev/null || lacks "eBPF programs need root or sudo"
+    printf '%s\n' 6.6 "$(uname -r)" | sort -C -V || lacks "the flow cache needs Linux 6.6"
+    installed ethtool conntrack
+    "$0" policies
+    ;;
   buffers)
     "$0" root >/dev/null || lacks "socket buffers above net.core.rmem_max need root or sudo"
     ;;

@@ -94,7 +94,8 @@ case $part in
   demo | demo-sites) want curl=curl hostname=hostname ;;
   check) want shellcheck=shellcheck ;;
   fuzz) want g++=g++ ;;
-  test) [ -z "$has_hosts" ] || want iptables-nft=iptables iptables-legacy=iptables ;;
+  test) [ -z "$has_hosts" ] ||
+    want iptables-nft=iptables iptables-legacy=iptables ethtool=ethtool conntrack=conntrack ;;
   test-all)
     # Pods: a real runtime, the reference plugins beside ours (portmap calls iptables), and an image
     # from busybox.

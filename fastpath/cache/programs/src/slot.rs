@@ -1,0 +1,116 @@
+//! The table of entries.
+//!
+//! It is an array with a lock in each slot. The kernel's hash maps reuse an element while another
+//! CPU still reads it, which could send a packet to another flow's container. Nobody waits for a
+//! lock: a packet that finds it taken goes the ordinary way.
+
+use core::arch::asm;
+use core::ops::{Deref, DerefMut};
+
+use aya_ebpf::macros::map;
+use aya_ebpf::maps::Array;
+
+use crate::entry::{Entry, SLOTS};
+
+#[map]
+static ENTRIES: Array<Contents> = Array::with_max_entries(SLOTS, 0);
+
+#[repr(C, align(8))]
+struct Contents {
+    lock: u64,
+    /// The [tag](crate::entry::Place::tag) of the flow, or 0. It is read and cleared without the
+    /// lock.
+    tag: u64,
+    entry: Entry,
+}
+
+#[derive(Clone, Copy)]
+pub struct Slot(*mut Contents);
+
+/// The entry of a locked slot.
+pub struct Locked(Slot);
+
+impl Slot {
+    #[inline(always)]
+    pub fn at(index: u32) -> Option<Self> {
+        ENTRIES.get_ptr_mut(index).map(Self)
+    }
+
+    #[inline(always)]
+    pub fn has(self, tag: u64) -> bool {
+        // SAFETY: the map's values are aligned, and outlive the program.
+        unsafe { (&raw const (*self.0).tag).read_volatile() == tag }
+    }
+
+    /// Vacates the slot if it belongs to this flow.
+    #[inline(always)]
+    pub fn evict(self, tag: u64) {
+        if self.has(tag) {
+            self.set_tag(0);
+        }
+    }
+
+    /// Returns the entry if it belongs to this flow.
+    #[inline(always)]
+    pub fn lock_for(self, tag: u64) -> Option<Locked> {
+        self.lock().filter(|_| self.has(tag))
+    }
+
+    /// Returns the entry for this flow, unless another one is using it.
+    #[inline(always)]
+    pub fn claim(self, tag: u64, now: u64) -> Option<Locked> {
+        let mut entry = self.lock()?;
+        if !self.has(tag) {
+            if !self.has(0) && !entry.is_idle(now) {
+                return None;
+            }
+            entry.clear();
+            self.set_tag(tag);
+        }
+        Some(entry)
+    }
+
+    #[inline(always)]
+    fn set_tag(self, tag: u64) {
+        // SAFETY: as in `has`.
+        unsafe { (&raw mut (*self.0).tag).write_volatile(tag) }
+    }
+
+    #[inline(always)]
+    fn lock(self) -> Option<Locked> {
+        (self.swap_lock(1) == 0).then(|| Locked(self))
+    }
+
+    /// An atomic exchange, which is a full barrier. `core` has none for this target.
+    #[inline(always)]
+    fn swap_lock(self, mut value: u64) -> u64 {
+        // SAFETY: the lock is the first field, and nothing else touches it.
+        unsafe { asm!("{0} = xchg_64({1} + 0, {0})", inout(reg) value, in(reg) self.0) };
+        value
+    }
+}
+
+impl Drop for Locked {
+    #[inline(always)]
+    fn drop(&mut self) {
+        self.0.swap_lock(0);
+    }
+}
+
+impl Deref for Locked {
+    type Target = Entry;
+
+    #[inline(always)]
+    fn deref(&self) -> &Entry {
+        // SAFETY: this CPU holds the lock.
+        unsafe { &(*self.0.0).entry }
+    }
+}
+
+impl DerefMut for Locked {
+    #[inline(always)]
+    fn deref_mut(&mut self) -> &mut Entry {
+        // SAFETY: this CPU holds the lock.
+        unsafe { &mut (*self.0.0).entry }
+    }
+}

@@ -1,0 +1,6 @@
+//! The flow cache on the real kernel, in hosts that are made by hand: no router runs.
+
+mod host_changes;
+mod invisible;
+mod programs;
+mod world;
