@@ -117,7 +117,7 @@ impl BridgeName {
     /// Returns the name prefix shared by the host veths of this bridge. Rules use it to leave the
     /// containers of a second router alone, because not every kernel can match the bridge of a port
     /// (`CONFIG_NFT_BRIDGE_META`).
-    pub(crate) fn host_veths(&self) -> String {
+    pub fn host_veths(&self) -> String {
         format!("{HOST_VETH_PREFIX}{:03x}", fnv1a(self.0.as_bytes()) & 0xfff)
     }
 

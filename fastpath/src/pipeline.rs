@@ -282,6 +282,9 @@ numbers! {
     MARK_JUDGED = 0x8000_0000, "One bit, beside any other mark: all rules have passed the frame";
 }
 
+/// The bits that those marks can leave on a frame between two ports of the bridge.
+pub const MARKS_OF_FRAMES: u32 = MARK_FROM_OVERLAY | MARK_ARRIVED | MARK_JUDGED;
+
 /// The top four bits of the conntrack marks that cache the verdicts of policies.
 pub const VERDICT_MARKS: u32 = 0x7000_0000;
 

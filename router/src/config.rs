@@ -87,6 +87,8 @@ pub struct Config {
     pub remove_after: Option<Duration>,
     /// Whether this router may use fastpath.
     pub fastpath: bool,
+    /// Whether busy connections may take the flow cache.
+    pub flow_cache: bool,
     /// The interface for native routing; `None` disables native routing.
     pub native_routing: Option<InterfaceName>,
     /// Whether this router may use sleeve.
@@ -179,6 +181,7 @@ impl Config {
             ("init", self.init.to_string()),
             ("remove_after", text_or(remove_after, "never")),
             ("fastpath", self.fastpath.to_string()),
+            ("flow_cache", self.flow_cache.to_string()),
             ("native_routing", text_or(native_routing, "off")),
             ("sleeve", self.sleeve.to_string()),
             ("capture", format!("{:?}", self.capture).to_lowercase()),

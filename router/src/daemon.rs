@@ -17,6 +17,7 @@ mod audit;
 mod boot;
 mod catalogue;
 mod catch_up;
+mod flow_cache;
 mod reattach;
 mod refusal;
 mod reload;
@@ -37,6 +38,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Interval, MissedTickBehavior, interval_at};
 use weft_api::{ApiError, Request, Response};
+use weft_cache::Cache;
 use weft_fastpath::{
     BridgeName, Component, ContainerLink, Fastpath, Listener, ProbeEvent, Prober, VipSockets,
 };
@@ -110,12 +112,13 @@ pub fn run(config: Config, source: ConfigSource) -> anyhow::Result<()> {
     // Capabilities are per thread, so this precedes the first thread.
     capabilities::restrict(&paths).context("cannot drop unused capabilities")?;
     check(&config)?;
+    let flow_cache = flow_cache::start(&config)?;
 
     let mut reloader = Reloader::new(config, source);
     // It outlives a restart for a freed port, so that the end of that problem is logged.
     let mut problem_log = ProblemLog::new(clock::now());
     loop {
-        let reason = run_once(&mut reloader, &mut problem_log)?;
+        let reason = run_once(&mut reloader, &mut problem_log, flow_cache.cache())?;
         if !matches!(reason, StopReason::PortFreed) {
             return Ok(());
         }
@@ -140,12 +143,16 @@ fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
         .build()
 }
 
-fn run_once(reloader: &mut Reloader, problem_log: &mut ProblemLog) -> anyhow::Result<StopReason> {
+fn run_once(
+    reloader: &mut Reloader,
+    problem_log: &mut ProblemLog,
+    cache: &Cache,
+) -> anyhow::Result<StopReason> {
     let runtime = runtime()?;
     runtime.block_on(async {
         let bridge = reloader.config.bridge.clone();
         let mut hangups = signal(SignalKind::hangup())?;
-        let mut daemon = Daemon::start(reloader.config.clone()).await?;
+        let mut daemon = Daemon::start(reloader.config.clone(), cache.clone()).await?;
         daemon
             .node
             .show_config(&reloader.config, reloader.problem.clone());
@@ -200,6 +207,7 @@ struct Daemon {
     /// The queues to and from the reconciler.
     jobs: mpsc::UnboundedSender<Job>,
     answers: mpsc::Receiver<Answer>,
+    cache: Cache,
     prober: Prober,
     /// The sockets for ARP and NDP about VIPs.
     lan: VipSockets,
@@ -228,7 +236,7 @@ struct Daemon {
 impl Daemon {
     /// Starts the router. Exclusive host resources are acquired before anything is changed, and the
     /// changes are rolled back if a later step fails.
-    async fn start(config: Config) -> anyhow::Result<Self> {
+    async fn start(config: Config, cache: Cache) -> anyhow::Result<Self> {
         let signals = signals::Signals::new()?;
         // The state lock comes first, so that of two routers that start at once only one touches
         // the sockets.
@@ -275,8 +283,9 @@ impl Daemon {
             .context("cannot start monitoring the host's other firewalls")?;
         firewalld::keep_trusted(config.bridge.to_string()).context("cannot watch firewalld")?;
         let audit = Audit::new(&desired);
-        let (jobs, answers) = reconciler::spawn(fastpath, desired, listening, firewalls)
-            .context("cannot start the reconciler")?;
+        let (jobs, answers) =
+            reconciler::spawn(fastpath, desired, listening, firewalls, cache.clone())
+                .context("cannot start the reconciler")?;
         let mut housekeeping = interval_at(
             (clock::now() + HOUSEKEEPING_INTERVAL).into(),
             HOUSEKEEPING_INTERVAL,
@@ -295,6 +304,7 @@ impl Daemon {
             events,
             jobs,
             answers,
+            cache,
             prober,
             lan: VipSockets::default(),
             snooper: Snooper::default(),
@@ -689,6 +699,9 @@ impl Daemon {
             metrics
                 .counters
                 .extend(settings::crashes().map(counters::crashes));
+        }
+        if let Ok(response) = &mut result {
+            flow_cache::add_to(response, &self.cache);
         }
         self.callers.answer(call, result);
     }

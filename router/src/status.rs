@@ -93,6 +93,8 @@ impl Overview<'_> {
                 || (self.containers.is_hidden() && !self.containers.host().outward),
             drops: drops::unintended(self.observed),
             container_drops: self.container_drops().list(),
+            // The daemon adds it.
+            flow_cache: None,
             bridge: self.settings.kernel.bridge.to_string(),
             mtu: Some(self.containers.mtu()),
             dns: self.answers_names().then_some(weft_api::DNS_ADDRESS),

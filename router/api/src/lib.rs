@@ -103,8 +103,8 @@ pub use settings::LaunchSettings;
 pub use sibling::sibling_program;
 pub use status::{
     Attachment, AttachmentState, BadLink, Connection, ConnectionState, ContainerDrops, Datapath,
-    DialError, Direction, Duplicate, Health, Ipam, IpamState, Owner, Peer, PeerProblem, Settlement,
-    Status, ThisPeer, Transport,
+    DialError, Direction, Duplicate, FlowCache, Health, Ipam, IpamState, Owner, Peer, PeerProblem,
+    Settlement, Status, ThisPeer, Transport,
 };
 pub use sys::receive;
 pub use token::{Token, TokenError};

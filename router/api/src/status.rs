@@ -84,6 +84,32 @@ pub struct Status {
     /// The part of `drops` that concerns the containers now attached to this host.
     #[serde(default)]
     pub container_drops: Vec<ContainerDrops>,
+    /// The flow cache; absent from a version of Weft that has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub flow_cache: Option<FlowCache>,
+}
+
+/// The state of the flow cache, and what it has counted since the router started.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FlowCache {
+    /// Whether it is on.
+    pub enabled: bool,
+    /// Why it is off; `None` if it is on.
+    pub reason: Option<String>,
+    /// The flows that it holds. Each is one direction of a connection.
+    pub entries: u64,
+    /// The packets that it has forwarded.
+    pub hits: u64,
+    /// The TCP and UDP packets of busy containers that it has left to the bridge.
+    pub misses: u64,
+    /// The frames that it has sent by fastpath, which the VXLAN device has not counted.
+    pub sent_frames: u64,
+    /// The bytes of those frames.
+    pub sent_bytes: u64,
+    /// The frames that it has received in that way.
+    pub received_frames: u64,
+    /// The bytes of those frames.
+    pub received_bytes: u64,
 }
 
 /// The frames from or to one container that were dropped for one reason.

@@ -48,8 +48,8 @@ pub(super) const SETTINGS: [(&str, &str); 6] = [
     ("Monitoring", "metrics log log_format"),
     (
         "Advanced",
-        "init former_range vni no_fastpath native_routing no_sleeve capture cipher threads \
-         multicast_limit broadcast_limit arp_limit dns_limit dns_pending_limit mac_limit \
+        "init former_range vni no_fastpath native_routing no_sleeve flow_cache capture cipher \
+         threads multicast_limit broadcast_limit arp_limit dns_limit dns_pending_limit mac_limit \
          no_discovery",
     ),
 ];

@@ -275,6 +275,7 @@ fn config(launch: Launch, socket: PathBuf, secret: Option<String>) -> Result<Con
         init: launch.init,
         remove_after: launch.remove_after.map(|after| after.0),
         fastpath: !launch.no_fastpath,
+        flow_cache: launch.flow_cache,
         native_routing: launch.native_routing,
         sleeve: !launch.no_sleeve,
         capture: launch.capture,

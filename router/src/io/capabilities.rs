@@ -42,6 +42,8 @@ pub(crate) fn restrict(paths: &[&Path]) -> anyhow::Result<()> {
         }
     }
 
+    // For loading the flow cache, whose start drops it.
+    effective.insert(Capability::CAP_BPF);
     let permitted = &effective | &CapsHashSet::from(NAMESPACES);
     // The effective set must stay within the permitted one, so it shrinks first.
     caps::set(None, CapSet::Effective, &(&effective & &held))?;

@@ -133,10 +133,18 @@ pub(crate) fn crashes(count: u64) -> Counter {
     counter("router_crashes", help, &[], count)
 }
 
+pub(crate) fn flow_cache(cache: &weft_api::FlowCache) -> [Counter; 2] {
+    let help = "TCP and UDP packets of busy containers, by whether the flow cache forwarded them";
+    [("hit", cache.hits), ("miss", cache.misses)]
+        .map(|(result, count)| counter("flow_cache_packets", help, &[("result", result)], count))
+}
+
 /// Returns an example of each counter that is exported only after its first event, so that
 /// `daemon/catalogue.rs` can list all metrics.
-pub(crate) fn on_demand() -> [Counter; 4] {
+pub(crate) fn on_demand() -> [Counter; 5] {
+    let [hits, _] = flow_cache(&weft_api::FlowCache::default());
     [
+        hits,
         crashes(0),
         rejected("", 0),
         container_drops("", DropReason::Unknown, 0),

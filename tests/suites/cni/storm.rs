@@ -113,7 +113,7 @@ impl Reference {
 }
 
 fn open_files(host: &Host) -> Result<usize> {
-    Ok(std::fs::read_dir(format!("/proc/{}/fd", host.running()?.pid()))?.count())
+    host.running()?.descriptors()
 }
 
 fn state_bytes(host: &Host) -> Result<u64> {

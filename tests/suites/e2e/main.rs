@@ -23,6 +23,7 @@ mod endpoints;
 mod ethernet;
 mod expose;
 mod firewalls;
+mod flow_cache;
 mod foreign_routes;
 mod founding;
 mod frag;

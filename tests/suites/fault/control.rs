@@ -49,7 +49,7 @@ fn mesh_port(host: &Host) -> SocketAddr {
 
 /// Descriptors a router holds.
 fn descriptors(host: &Host) -> Result<usize> {
-    Ok(std::fs::read_dir(format!("/proc/{}/fd", host.running()?.pid()))?.count())
+    host.running()?.descriptors()
 }
 
 /// Waits until a router holds no more descriptors than it did.

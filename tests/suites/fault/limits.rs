@@ -202,7 +202,7 @@ fn a_router_with_too_little_memory_ends_at_once_and_says_so_or_serves() -> Resul
 
 /// Descriptors a router holds.
 fn descriptors(host: &Host) -> Result<usize> {
-    Ok(std::fs::read_dir(format!("/proc/{}/fd", host.running()?.pid()))?.count())
+    host.running()?.descriptors()
 }
 
 #[test]

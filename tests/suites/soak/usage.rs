@@ -39,10 +39,7 @@ impl Usage {
         Ok(Self(vec![
             ("kB of memory", field("RssAnon:")?),
             ("threads", field("Threads:")?),
-            (
-                "file descriptors",
-                read_dir(format!("{process}/fd"))?.count() as u64,
-            ),
+            ("file descriptors", host.running()?.descriptors()? as u64),
             ("bytes of state", files.map(|file| file.len()).sum()),
             ("interfaces", lines(netns.ip("-o link")?)),
             ("routes", lines(netns.ip("route show table all")?)),

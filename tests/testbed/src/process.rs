@@ -113,6 +113,18 @@ impl Process {
         cpu_time_in(&self.pid().to_string(), OWN_TIMES)
     }
 
+    /// Counts its file descriptors, apart from the flow cache's links, which follow the traffic.
+    ///
+    /// # Errors
+    /// When it has ended.
+    pub fn descriptors(&self) -> Result<usize> {
+        let all = std::fs::read_dir(format!("/proc/{}/fd", self.pid()))?;
+        let targets = all.flatten().flat_map(|one| std::fs::read_link(one.path()));
+        Ok(targets
+            .filter(|to| !to.ends_with("anon_inode:bpf_link"))
+            .count())
+    }
+
     /// Resident memory, in bytes.
     ///
     /// # Errors

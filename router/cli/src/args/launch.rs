@@ -124,6 +124,16 @@ pub(crate) struct Launch {
     /// Disable the sleeve datapath (encrypted UDP)
     #[arg(long, env = "WEFT_NO_SLEEVE", value_parser = switch)]
     pub no_sleeve: bool,
+    /// Let busy connections between containers skip the bridge and netfilter
+    #[arg(
+        long,
+        value_name = "true|false",
+        env = "WEFT_FLOW_CACHE",
+        action = clap::ArgAction::Set,
+        value_parser = switch,
+        default_value = "true"
+    )]
+    pub flow_cache: bool,
     /// Packet capture backend for sleeve: pcap (libpcap), vnet (faster), or auto (the fastest that
     /// works)
     #[arg(

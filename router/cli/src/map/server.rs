@@ -160,7 +160,7 @@ fn snapshot(client: &Client) -> Result<Snapshot, CliError> {
         .bridge
         .parse()
         .ok()
-        .and_then(|bridge| devices::carried(&bridge));
+        .and_then(|bridge| devices::carried(&bridge, &status));
     Ok(Snapshot {
         status,
         containers: containers(endpoints),

@@ -277,6 +277,10 @@ fn host(status: &Status) -> String {
             }
         }
     }
+    if let Some(cache) = &status.flow_cache {
+        let off = cache.reason.as_ref().map(|reason| format!("off: {reason}"));
+        row("Cache", off.unwrap_or_else(|| "on".to_owned()));
+    }
     row(
         "More",
         "weft status peers|connections|ipam|attachments, weft doctor".to_owned(),

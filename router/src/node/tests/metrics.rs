@@ -9,12 +9,13 @@ use crate::status::counters::on_demand;
 use crate::status::io::http::metrics::encode;
 
 /// A line has the name, the type and the labels of a metric.
-const GOLDEN: [&str; 5] = [
+const GOLDEN: [&str; 6] = [
     include_str!("../../../../tests/golden/0.1/metrics/router.txt"),
     include_str!("../../../../tests/golden/0.1/metrics/crashes.txt"),
     include_str!("../../../../tests/golden/0.1/metrics/realtime.txt"),
     include_str!("../../../../tests/golden/0.1/metrics/incarnation.txt"),
     include_str!("../../../../tests/golden/0.2/metrics/polling.txt"),
+    include_str!("../../../../tests/golden/0.3/metrics/flow-cache.txt"),
 ];
 const RESPONSES: &str = include_str!("../../../../tests/golden/0.1/api/responses.jsonl");
 

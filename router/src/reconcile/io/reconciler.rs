@@ -27,6 +27,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use weft_api::{ApiError, Descriptors, Diagnosis, Finding, Response};
+use weft_cache::Cache;
 use weft_fastpath::{Component, ContainerLink, Fastpath, KernelNotification, PortId, attach};
 use weft_gossip::io::supervisor::Supervised;
 
@@ -96,6 +97,7 @@ pub fn spawn(
     desired: DesiredKernel,
     listening: Listening,
     firewalls: FirewallWatch,
+    cache: Cache,
 ) -> std::io::Result<(mpsc::UnboundedSender<Job>, mpsc::Receiver<Answer>)> {
     let (jobs, inbox) = mpsc::unbounded_channel();
     let (outbox, answers) = mpsc::channel(ANSWERS);
@@ -107,6 +109,7 @@ pub fn spawn(
     let reconciler = Reconciler {
         drops: Drops::new(&fastpath.firewall),
         fastpath,
+        cache,
         desired,
         // `apply_first` has just compared the FDB and neighbour entries.
         changed: Changed {
@@ -139,6 +142,7 @@ pub fn spawn(
 
 struct Reconciler {
     fastpath: Fastpath,
+    cache: Cache,
     desired: DesiredKernel,
     /// The parts of the kernel state that may differ from `desired`.
     changed: Changed,
@@ -220,6 +224,8 @@ impl Reconciler {
     /// Reports the status if it has changed, and schedules a retry if a component that Weft owns
     /// has failed.
     async fn report_status(&mut self, status: KernelStatus) {
+        // Every pass ends here, and may have changed a verdict or a path.
+        self.cache.invalidate();
         if status.problems.iter().any(|(part, _)| part.is_ours()) {
             self.monitors.resync_within(RETRY_INTERVAL);
         }
@@ -336,6 +342,7 @@ impl Reconciler {
 
     async fn tear_down(&mut self, call: CallId) {
         let errors = self.fastpath.teardown().await.errors;
+        self.cache.invalidate();
         let errors = errors.iter().map(ToString::to_string).collect();
         self.send(Answer::TornDown(call, errors)).await;
     }

@@ -103,10 +103,13 @@ async fn refuse_other_names(request: HttpRequest, next: Next) -> HttpResponse {
 /// `GET /metrics`.
 async fn scrape(State(calls): CallQueue, bridge: BridgeName) -> HttpResponse {
     match snapshot(&calls).await {
-        Ok(snapshot) => match metrics::encode(snapshot, devices::counters(&bridge)) {
-            Ok(text) => ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], text).into_response(),
-            Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
-        },
+        Ok(snapshot) => {
+            let fastpath = devices::counters(&bridge, &snapshot.status);
+            match metrics::encode(snapshot, fastpath) {
+                Ok(text) => ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], text).into_response(),
+                Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
+            }
+        }
         Err(error) => (http_status(&error), error.message).into_response(),
     }
 }

@@ -164,6 +164,7 @@ pub(crate) fn status() -> Status {
         exposed: vec![],
         confined: false,
         container_drops: Vec::new(),
+        flow_cache: None,
         drops: BTreeMap::from([
             (weft_api::DropReason::Oversized, 2),
             (weft_api::DropReason::NoPath, 10),

@@ -2,7 +2,7 @@
 //! peer.
 
 use serde::Serialize;
-use weft_api::Counter;
+use weft_api::{Counter, Status};
 use weft_fastpath::{BridgeName, Underlay};
 
 use crate::status::counters::traffic;
@@ -16,10 +16,18 @@ pub struct VxlanTraffic {
     received_frames: u64,
 }
 
-/// Reads the counters; `None` if procfs cannot be read.
-pub fn carried(bridge: &BridgeName) -> Option<VxlanTraffic> {
+/// Reads the counters, and adds what the flow cache has carried past the devices; `None` if procfs
+/// cannot be read.
+pub fn carried(bridge: &BridgeName, status: &Status) -> Option<VxlanTraffic> {
     let text = std::fs::read_to_string("/proc/thread-self/net/dev").ok()?;
-    Some(sum(&text, bridge))
+    let mut carried = sum(&text, bridge);
+    if let Some(cache) = &status.flow_cache {
+        carried.sent_bytes += cache.sent_bytes;
+        carried.received_bytes += cache.received_bytes;
+        carried.sent_frames += cache.sent_frames;
+        carried.received_frames += cache.received_frames;
+    }
+    Some(carried)
 }
 
 /// Sums the VXLAN devices in the text of `/proc/net/dev`. Each line has the name, a colon, eight
@@ -48,8 +56,8 @@ fn sum(text: &str, bridge: &BridgeName) -> VxlanTraffic {
 }
 
 /// Returns the fastpath traffic as counters for `/metrics`.
-pub(super) fn counters(bridge: &BridgeName) -> Vec<Counter> {
-    let Some(carried) = carried(bridge) else {
+pub(super) fn counters(bridge: &BridgeName, status: &Status) -> Vec<Counter> {
+    let Some(carried) = carried(bridge, status) else {
         return Vec::new();
     };
     let sent = traffic("fastpath", "sent", carried.sent_frames, carried.sent_bytes);

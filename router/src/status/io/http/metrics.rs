@@ -187,6 +187,7 @@ fn gauges(snapshot: &Metrics) -> Vec<Gauge> {
         _ => Vec::new(),
     };
     let addresses = &status.ipam;
+    let cache = status.flow_cache.as_ref();
     vec![
         (
             "info",
@@ -207,6 +208,11 @@ fn gauges(snapshot: &Metrics) -> Vec<Gauge> {
             "encryption",
             "1 if a cluster secret is set",
             plain(flag(status.encryption)),
+        ),
+        (
+            "flow_cache_entries",
+            "Flows in the flow cache, each one direction of a connection",
+            plain(number(cache.map_or(0, |cache| cache.entries))),
         ),
         (
             "problems",
