@@ -135,7 +135,7 @@ impl Firewall {
     }
 
     /// Looks for copies of our tables in the host's saved ruleset. Returns whether
-    /// [`Self::protect`] is due.
+    /// [`Self::write`] is due.
     pub fn update_saved_ruleset(&mut self) -> bool {
         self.saved.update(&self.bridge)
     }

@@ -26,9 +26,14 @@ pub(super) fn write(
     if !enforcement.is_empty() {
         of_policies.extend(check_bridge_netfilter().err());
     }
-    // Another version may have enforced policies in a table of its own, so that stays until ours
-    // are in effect.
-    if of_policies.is_empty() {
+    // Another version's tables stay until what they forbid is forbidden by ours.
+    let restricting = [
+        Component::SourceFilter,
+        Component::PortRules,
+        Component::Policies,
+    ];
+    let is_written = |component: &Component| errors.get(component).is_none_or(Vec::is_empty);
+    if restricting.iter().all(is_written) {
         let mut done = Teardown::default();
         firewall.remove_unknown_tables(enforcement, &mut done);
         for table in done.removed {
