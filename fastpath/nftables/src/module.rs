@@ -12,6 +12,8 @@ use crate::uapi::*;
 use crate::wire::Attributes;
 
 const CHAIN: &str = "unused";
+/// An expression that every family has.
+const BUILT_IN: &str = "counter";
 
 /// Triggers autoloading of `br_netfilter`. The caller must check whether the module was loaded.
 ///
@@ -34,7 +36,11 @@ pub fn has_expression(family: Family, name: &str) -> Result<bool, Error> {
         list.nest(NFTA_LIST_ELEM, |_| {});
     });
     match tried {
-        Err(error) if error.is(&[libc::ENOENT, libc::EOPNOTSUPP]) => Ok(false),
+        Err(error) if error.is(&[libc::ENOENT]) => Ok(false),
+        // This is the answer for a missing family, but also that of `fwd` without attributes.
+        Err(error) if error.is(&[libc::EOPNOTSUPP]) => {
+            Ok(name != BUILT_IN && has_expression(family, BUILT_IN)?)
+        }
         Err(error) if !error.is(&[libc::EINVAL]) => Err(error),
         Ok(()) | Err(_) => Ok(true),
     }

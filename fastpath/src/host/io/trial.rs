@@ -114,6 +114,7 @@ mod tests {
             (Trial::Expression(Family::Bridge, "counter"), true),
             (Trial::Expression(Family::Inet, "nonesuch"), false),
             (Trial::Expression(Family::Inet, "fwd"), false),
+            (Trial::Expression(Family::Device, "fwd"), true),
             (Trial::Filter, true),
         ] {
             assert_eq!(passes(&kernel, trial).await.unwrap(), expected, "{trial:?}");
