@@ -45,11 +45,6 @@ fn clock() -> Instant {
 }
 
 /// Runs the simulations, and prints their results.
-#[expect(
-    clippy::print_stdout,
-    clippy::print_stderr,
-    reason = "seeds that fail, and how fast it went"
-)]
 fn simulate(worlds: impl Iterator<Item = (u64, Shape)>) -> Result<()> {
     let (began, mut failed, mut outcomes) = (clock(), Vec::new(), Vec::new());
     let worlds: Vec<_> = worlds.collect();

@@ -555,7 +555,6 @@ impl World {
     }
 }
 
-#[expect(clippy::print_stderr, reason = "asked for, to follow one seed")]
 fn print(now: Duration, what: &str) {
     eprintln!("{:>10.6} {what}", now.as_secs_f64());
 }

@@ -93,7 +93,7 @@ impl Manifest {
         let Some(item_kind) = kind.strip_suffix("List") else {
             return Ok(());
         };
-        let of_list = Some((version, item_kind)).filter(|_| !item_kind.is_empty());
+        let of_list = (!item_kind.is_empty()).then_some((version, item_kind));
         let position = format!("document {number}, item {item_number}");
         self.add(item, &position, of_list, namespace)
     }

@@ -126,10 +126,11 @@ impl Kernel {
         let mut answers = pin!(readable(self.handle.request(request)?));
         let mut found = Vec::new();
         while let Some(answer) = answers.try_next().await? {
-            match answer.payload {
-                NetlinkPayload::InnerMessage(inner) => found.push(inner),
-                NetlinkPayload::Error(error) => return Err(rtnetlink::Error::NetlinkError(error)),
-                _ => {}
+            if let NetlinkPayload::Error(error) = answer.payload {
+                return Err(rtnetlink::Error::NetlinkError(error));
+            }
+            if let NetlinkPayload::InnerMessage(inner) = answer.payload {
+                found.push(inner);
             }
         }
         Ok(found)
@@ -266,6 +267,7 @@ pub(crate) fn first<T>(list: Vec<T>) -> Option<T> {
 }
 
 /// Converts an `rtnetlink` error, keeping its errno if it has one.
+#[expect(clippy::wildcard_enum_match_arm, reason = "no other has an errno")]
 fn reason(error: rtnetlink::Error) -> io::Error {
     match &error {
         rtnetlink::Error::NetlinkError(message) => message.to_io(),

@@ -74,7 +74,8 @@ pub(crate) fn feature_names(socket: BorrowedFd<'_>, device: &str) -> io::Result<
             .map(|byte| char::from(*byte))
             .collect()
     };
-    Ok(bytes.chunks_exact(STRING).map(text).collect())
+    let (names, _) = bytes.as_chunks::<STRING>();
+    Ok(names.iter().map(|raw| text(raw)).collect())
 }
 
 /// Reads the features of a device. `count` is the number of features that the kernel knows.

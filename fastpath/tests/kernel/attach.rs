@@ -437,7 +437,7 @@ fn concurrent_dumps_all_succeed() {
         for at in 0..20 {
             handle
                 .link()
-                .add(LinkVeth::new(&format!("a{at}"), &format!("b{at}")).build())
+                .add(LinkVeth::new(format!("a{at}"), format!("b{at}")).build())
                 .execute()
                 .await
                 .unwrap();

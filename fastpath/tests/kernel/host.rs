@@ -84,7 +84,7 @@ fn a_burst_of_changes_is_reported_once() {
 
         let links = stranger().link();
         for at in 0..50 {
-            let pair = LinkVeth::new(&format!("a{at}"), &format!("b{at}")).build();
+            let pair = LinkVeth::new(format!("a{at}"), format!("b{at}")).build();
             links.add(pair).execute().await.unwrap();
         }
         timeout(SOON, monitor.changed())

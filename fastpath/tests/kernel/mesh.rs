@@ -111,7 +111,7 @@ pub(crate) fn mesh(count: usize, underlay: Underlay) -> Mesh {
                 .mtu(UNDERLAY_MTU)
                 .setns_by_fd(host.descriptor().as_raw_fd())
                 .build();
-            let port = LinkVeth::new(&format!("p{at}"), "unused")
+            let port = LinkVeth::new(format!("p{at}"), "unused")
                 .set_info_data(netlink_packet_route::link::InfoData::Veth(vec![
                     netlink_packet_route::link::InfoVeth::Peer(far),
                 ]))

@@ -99,7 +99,7 @@ fn a_foreign_interface_with_the_name_of_the_host_veth_is_reported_and_left() {
         tokio::spawn(connection);
         handle
             .link()
-            .add(rtnetlink::LinkVeth::new(&host_veth("c1"), "x").build())
+            .add(rtnetlink::LinkVeth::new(host_veth("c1"), "x").build())
             .execute()
             .await
             .unwrap();
@@ -119,7 +119,7 @@ fn a_link_without_an_alias_can_be_detached() {
     host.block_on(|| async {
         let (connection, handle, _) = rtnetlink::new_connection().unwrap();
         tokio::spawn(connection);
-        let born = rtnetlink::LinkVeth::new(&host_veth("c1"), "x").append_attribute(group());
+        let born = rtnetlink::LinkVeth::new(host_veth("c1"), "x").append_attribute(group());
         handle.link().add(born.build()).execute().await.unwrap();
         detach(&mut fastpath(), "c2").await;
     });

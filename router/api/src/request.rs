@@ -26,7 +26,6 @@ const SLOW_WORK: Duration = Duration::from_secs(20);
 /// One request to the router.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "verb", rename_all = "snake_case", deny_unknown_fields)]
-#[expect(clippy::large_enum_variant, reason = "there is one for each call")]
 pub enum Request {
     /// The status document; answered with `Response::Status`.
     #[serde(deserialize_with = "no_fields")]

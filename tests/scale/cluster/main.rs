@@ -10,8 +10,6 @@
 //!
 //! [`measurements`] fills one column of the [`table`] for each mode and size, and [`plot`] draws
 //! some of its rows.
-#![expect(clippy::print_stdout, reason = "it prints a table")]
-
 mod api_server;
 mod cluster;
 mod crowd;

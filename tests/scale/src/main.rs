@@ -7,8 +7,6 @@
 //!
 //! A thousand peers are half a million sessions in one process: that takes minutes and several
 //! gigabytes.
-#![expect(clippy::print_stdout, reason = "it prints a table")]
-
 mod sys;
 
 use std::io::Write as _;

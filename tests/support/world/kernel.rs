@@ -334,7 +334,7 @@ impl Kernel {
                     .map(Port::Uplink)
                     .into_iter()
                     .filter(|_| answer.is_none());
-                let host = Some(Port::Host).filter(|_| to.is_multicast());
+                let host = to.is_multicast().then_some(Port::Host);
                 for port in containers
                     .chain(uplinks)
                     .chain(host)

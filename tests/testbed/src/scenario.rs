@@ -107,10 +107,6 @@ struct PrintLogs<'a> {
 }
 
 impl PrintLogs<'_> {
-    #[expect(
-        clippy::print_stdout,
-        reason = "the output of a failed test is read by people"
-    )]
     fn print(&self) {
         println!("{}", self.fabric.logs());
     }

@@ -51,10 +51,6 @@ impl Mode {
     ///
     /// # Errors
     /// When it is over its limit in a timed run.
-    #[expect(
-        clippy::print_stdout,
-        reason = "measurements are read with --nocapture"
-    )]
     pub fn check(self, is_in_time: bool, measurement: &str) -> Result<()> {
         if is_in_time {
             println!("within its limit: {measurement}");

@@ -486,7 +486,7 @@ fn any_actual() -> impl Strategy<Value = Actual> {
                 link.owner = Owner::Foreign;
             }
             if !matches!(wanted.kind, Kind::Vxlan(_)) {
-                link.kind = wanted.kind.clone();
+                link.kind = wanted.kind;
             }
             actual.links.insert(name, link);
         }

@@ -403,7 +403,7 @@ spec:
     #[test]
     fn an_export_is_read_back_unchanged() {
         let policy = |word: &str| weft_policy::Object {
-            kind: weft_policy::Kind::NetworkPolicy,
+            kind: Kind::NetworkPolicy,
             namespace: word.replace('.', ""),
             name: word.replace('_', ""),
             spec: serde_json::json!({

@@ -146,7 +146,7 @@ mod tests {
                         break;
                     }
                 }
-                let expected = expected.map(|address| Some(address).filter(|_| !has_stopped));
+                let expected = expected.map(|address| (!has_stopped).then_some(address));
                 prop_assert_eq!(ask(&zone, asked, A), expected, "{}", asked);
                 if asked.contains('.') && !containers.contains(&(asked, "own", true)) {
                     prop_assert_eq!(ask(&zone, asked, TXT), None, "{}", asked);

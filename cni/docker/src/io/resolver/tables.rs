@@ -77,7 +77,7 @@ impl Tables {
         let mut connection = self.0.connect(id("weftservers"));
         let empty = Table::default();
         connection.converge(|found| {
-            let desired = Some(&empty).filter(|_| has_servers || found.is_some());
+            let desired = (has_servers || found.is_some()).then_some(&empty);
             Table::plan(desired, found, WHAT, "own servers")
         })?;
         Ok(!connection.is_absent())
@@ -88,7 +88,7 @@ impl Tables {
         let table = confinement(is_confined);
         // Once there, the table stays with the setting, because it drops what that would admit.
         let changes = self.0.connect(id("weftdns")).converge(|found| {
-            let desired = Some(&table).filter(|_| is_confined || found.is_some());
+            let desired = (is_confined || found.is_some()).then_some(&table);
             Table::plan(desired, found, WHAT, "to the router")
         })?;
         if is_confined {
