@@ -72,8 +72,8 @@ impl InterfaceDiscovery {
 
     /// Returns the secondary interfaces of all containers. Addresses inside the containers are
     /// dumped only if `inside` is true, or to pin a new port on Docker's gateway bridge. Without
-    /// `inside`, only the host-side interfaces and the ports on that bridge are returned. The host's
-    /// interfaces are read unless they have just been `observed`.
+    /// `inside`, only the host-side interfaces and the ports on that bridge are returned. The
+    /// host's interfaces are read unless they have just been `observed`.
     ///
     /// # Errors
     /// Fails if the interfaces or addresses of the host cannot be dumped.
