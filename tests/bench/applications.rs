@@ -9,8 +9,9 @@ use weft_tests::process::Process;
 
 use crate::clock::{heading, row};
 use crate::samples::{Pairs, busy_seconds};
+use crate::say;
 use crate::stage::{Cable, Stage};
-use crate::system::System;
+use crate::system::{System, enforce};
 
 const SERVE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/serve.sh");
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -86,20 +87,64 @@ pub(crate) fn compare(rounds: usize) -> Result<()> {
         let stage = build(system, "")?;
         let reference = build(other, "")?;
         heading(&format!("{} / {}", system.name(), other.name()));
-        for load in LOADS {
-            let sample = |side: usize| load.sample([&stage, &reference][side]);
-            let [rates, times] = Pairs::take_several(rounds, sample)?;
-            row(&format!("{}, requests", load.name), "s", &rates);
-            row("  µs of CPU", "request", &times);
-        }
+        print_rows([&stage, &reference], rounds)?;
         system.verify(&stage)?;
     }
     Ok(())
 }
 
+/// The same on hosts with rules like Docker's, where Weft also enforces a policy. Then compares
+/// each datapath with itself without the flow cache.
+pub(crate) fn compare_on_docker_hosts(rounds: usize) -> Result<()> {
+    for [system, other] in [
+        [System::Fastpath, System::Vxlan],
+        [System::Sleeve, System::Nebula],
+    ] {
+        let stage = build_on_docker_hosts(system, true)?;
+        for (reference, name) in [(other, other.name()), (system, "no cache")] {
+            let reference_stage = build_on_docker_hosts(reference, false)?;
+            heading(&format!("{} with a policy / {name}", system.name()));
+            print_rows([&stage, &reference_stage], rounds)?;
+            system.verify(&stage)?;
+            reference.verify(&reference_stage)?;
+        }
+        let status = stage.hosts[0].status()?;
+        say(&format!("The flow cache: {}", status["flow_cache"]));
+    }
+    Ok(())
+}
+
+fn print_rows(stages: [&Stage; 2], rounds: usize) -> Result<()> {
+    for load in LOADS {
+        let [rates, times] = Pairs::take_several(rounds, |side| load.sample(stages[side]))?;
+        row(&format!("{}, requests", load.name), "s", &rates);
+        row("  µs of CPU", "request", &times);
+    }
+    Ok(())
+}
+
+fn build_on_docker_hosts(system: System, has_cache: bool) -> Result<Stage> {
+    let mut stage = Stage::new()?;
+    stage.add_docker_rules()?;
+    for host in &mut stage.hosts {
+        host.set_environment("WEFT_FLOW_CACHE", &has_cache.to_string());
+    }
+    let stage = system.build(stage)?;
+    if matches!(system, System::Fastpath | System::Sleeve) {
+        enforce(&stage, 1)?;
+    }
+    let stage = serve(stage, "")?;
+    // The cache serves a container only once it has been busy for a second.
+    LOADS[0].sample(&stage)?;
+    Ok(stage)
+}
+
 /// Builds a system, and starts the servers under the command `wrapper`, which may be empty.
 pub(crate) fn build(system: System, wrapper: &str) -> Result<Stage> {
-    let mut stage = system.build(Stage::new()?)?;
+    serve(system.build(Stage::new()?)?, wrapper)
+}
+
+fn serve(mut stage: Stage, wrapper: &str) -> Result<Stage> {
     stage.set_cable(Cable::Nic)?;
     let servers = shell(&format!(
         "exec {wrapper} unshare --mount --ipc --pid --kill-child '{SERVE}'"

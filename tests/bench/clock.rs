@@ -40,6 +40,7 @@ pub(crate) fn run(settings: &Settings) -> Result<()> {
         "udp",
         "sites",
         "applications",
+        "applications-docker",
         "full-node",
         "cni",
         "commands",
@@ -64,6 +65,9 @@ pub(crate) fn run(settings: &Settings) -> Result<()> {
     }
     if settings.wants("applications") {
         applications::compare(rounds.div_ceil(2))?;
+    }
+    if settings.wants("applications-docker") {
+        applications::compare_on_docker_hosts(rounds.div_ceil(2))?;
     }
     if settings.wants("full-node") {
         full_node::compare(rounds.div_ceil(3))?;

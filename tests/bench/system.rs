@@ -14,6 +14,7 @@ use weft_tests::traffic::wait_reaches;
 
 use crate::stage::Stage;
 pub(crate) use nebula::version as nebula_version;
+pub(crate) use policies::enforce;
 pub(crate) use weft::{SECRET, cipher, encrypted};
 pub(crate) use wireguard::remove_sockets;
 

@@ -17,7 +17,7 @@ const FAR: Ipv4Addr = Ipv4Addr::new(10, 47, 0, 0);
 
 /// Installs `count` policies on both routers. The first allows the stage's containers to reach each
 /// other.
-pub(super) fn enforce(stage: &Stage, count: usize) -> Result<()> {
+pub(crate) fn enforce(stage: &Stage, count: usize) -> Result<()> {
     let namespace = |at: usize| format!("n{at}");
     let pod = |at: usize| {
         let address = match stage.containers.get(at) {
