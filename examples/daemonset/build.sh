@@ -24,9 +24,7 @@ mkdir -p "$(dirname "$out")"
 for program in weft weft-net weft-kube weft-connectivity; do
   install -D -s --strip-program="${ARCH:+$ARCH-linux-gnu-}strip" \
     -t "$layer/usr/local/bin" "$PROGRAMS/$program"
-  for library in $(ldd "$PROGRAMS/$program" 2>/dev/null | grep -o '/[^ ]*'); do
-    install -D "$library" "$layer$library"
-  done
+  "$here/libraries.sh" "$PROGRAMS/$program" "$layer"
 done
 licences=$PROGRAMS/third-party-licences.gz
 [ ! -e "$licences" ] ||

@@ -26,13 +26,11 @@ conda() { # DIR PACKAGE...
 }
 
 copy() { # ROOT BINARY...: copies binaries of this machine into an image, with their libraries
-  local program library
+  local program
   for program in "${@:2}"; do
     program=$(command -v "$program")
     install -D -t "$1/usr/bin" "$program"
-    for library in $(ldd "$program" 2>/dev/null | grep -o '/[^ ]*'); do
-      install -D "$library" "$1$library"
-    done
+    "$here/../../examples/daemonset/libraries.sh" "$program" "$1"
   done
 }
 
