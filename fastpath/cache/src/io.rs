@@ -195,7 +195,10 @@ impl Worker {
             && let Some(request) = self.programs.next_request()
         {
             answered += 1;
-            if self.hooks.is_forwarded(&request) && self.admissions.admit(&request, now) {
+            if !self.hooks.is_like_a_probe(&request)
+                && self.hooks.is_forwarded(&request)
+                && self.admissions.admit(&request, now)
+            {
                 self.programs.grant(&request);
             }
         }

@@ -18,8 +18,8 @@
 //! **Learning.** An `_in` program gives a packet a token, and keeps a copy of its headers. An
 //! `_out` program that finds the token compares the two. There is no entry if the path has changed
 //! more than the addresses, has routed the packet, or has copied it. A packet that the path drops
-//! teaches nothing, so only what is allowed can hit. [`entry`] has the rules, and [`packet`] says
-//! which packets qualify.
+//! teaches nothing, except at the port's egress filters, which judge its hits too. [`entry`] has
+//! the rules, and [`packet`] says which packets qualify.
 //!
 //! **Admission.** A flow that goes on asks the router, which prepares its conntrack entry, and
 //! checks that the bridge does not flood its frames. Until then, no packet hits.
@@ -57,4 +57,7 @@ pub struct Bridge {
     pub filter_priority: u16,
     /// The bits of a packet mark that Weft's own rules set.
     pub marks: u32,
+    /// How the source MAC address of a probe begins. The latch's filter passes such a frame if the
+    /// host itself seems to send it, as it does after a hit at the NIC. So none is admitted.
+    pub probe_prefix: [u8; 2],
 }

@@ -4,7 +4,7 @@ use anyhow::Context as _;
 use weft_api::{FlowCache, Response, Status};
 use weft_cache::{Bridge, Cache, Service};
 use weft_fastpath::pipeline::{FILTER_PRIORITY, MARKS_OF_FRAMES};
-use weft_fastpath::{BridgeName, Underlay};
+use weft_fastpath::{BridgeName, MacAddr, Underlay};
 
 use crate::config::Config;
 use crate::status::counters;
@@ -19,6 +19,7 @@ pub(super) fn start(config: &Config) -> anyhow::Result<Service> {
         other_uplinks: [name.vxlan(Underlay::V6), name.sleeve_port()],
         filter_priority: FILTER_PRIORITY,
         marks: MARKS_OF_FRAMES,
+        probe_prefix: MacAddr::VXLAN_PREFIX,
     });
     Service::start(bridge).context("cannot start the flow cache")
 }

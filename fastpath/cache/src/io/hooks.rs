@@ -148,6 +148,12 @@ impl Hooks {
         self.plan = plan;
     }
 
+    /// Whether a flow has the [source of a probe](Bridge::probe_prefix), as no container has.
+    pub(super) fn is_like_a_probe(&self, request: &Request) -> bool {
+        let header = request.after.ethernet.map(u32::to_ne_bytes);
+        header.as_flattened()[PADDING + 6..].starts_with(&self.bridge.probe_prefix)
+    }
+
     /// Whether the bridge knows that the destination of a flow is behind its port. If it floods the
     /// frames instead, the copy that counts may leave by a port without programs.
     pub(super) fn is_forwarded(&self, request: &Request) -> bool {

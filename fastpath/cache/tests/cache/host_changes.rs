@@ -1,7 +1,7 @@
 //! What the cache must not take from a host: its shapers, its captures, and its conntrack entries.
 
 use std::io::{Read as _, Write as _};
-use std::net::{Shutdown, SocketAddr};
+use std::net::{Shutdown, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -134,4 +134,37 @@ fn a_new_connection_with_the_ports_of_an_old_one_reaches_its_own_backend() -> Re
         .0;
     server.set_read_timeout(Some(Duration::from_secs(10)))?;
     Connection([client, server]).chat()
+}
+
+#[test]
+fn a_flow_with_the_source_of_a_probe_is_never_admitted() -> Result<()> {
+    let mut world = World::new()?;
+    world.start_caches()?;
+    sh(
+        &world.containers[2],
+        "ip link set eth0 address 06:77:00:00:00:03",
+    )?;
+    let mut senders = Vec::new();
+    for (container, port) in [(0, 5000), (2, 5002)] {
+        let socket = world.containers[container].run(|| Ok(UdpSocket::bind("0.0.0.0:0")?))?;
+        senders.push((socket, SocketAddr::new(address(1, false), port)));
+    }
+    // A new MAC address has cleared the container's neighbours.
+    let neighbour = "neighbour replace 10.32.0.2 lladdr 02:00:00:00:00:02 dev eth0";
+    world.containers[2].ip(neighbour)?;
+    let entries = || -> Result<Vec<usize>> {
+        for (socket, server) in &senders {
+            for _ in 0..200 {
+                socket.send_to(b"hello", server)?;
+            }
+        }
+        Ok(world.caches().map(weft_cache::Cache::entries).collect())
+    };
+    deadline::until_true("the other flow is admitted", LIMIT, || {
+        Ok(!entries()?.contains(&0))
+    })?;
+    deadline::throughout("it is the only one", Duration::from_secs(3), || {
+        Ok(entries()?.iter().all(|count| *count <= 1))
+    })?;
+    Ok(())
 }

@@ -176,6 +176,7 @@ impl World {
                     other_uplinks: ["v6", "sl"].map(str::to_owned),
                     filter_priority: 7,
                     marks: 0xf000_0000,
+                    probe_prefix: [0x06, 0x77],
                 }))?)
             })?;
             if let Some(reason) = service.cache().unavailable() {
