@@ -63,6 +63,8 @@ pub struct Firewall {
     connections: [Connection; TABLES.len()],
     /// The latch of the last [`Self::write`].
     latch: Option<Latch>,
+    /// Whether a flush may have removed some parts of that write, and left the later ones.
+    is_torn: bool,
     /// The kernel's version. If it is unknown, `protect` takes ownership of no table.
     release: Option<Release>,
     saved: SavedRuleset,
@@ -86,6 +88,7 @@ impl Firewall {
             connections: TABLES.map(|table| session.connect(table.id(&bridge))),
             session,
             latch: None,
+            is_torn: false,
             release: release(),
             saved: SavedRuleset::default(),
             all_tables: TableList::open(),
@@ -272,7 +275,10 @@ impl Firewall {
             let _ = self.converge(&permit_parts(bridge, enforcement, Grant::Nothing));
         }
         let _ = self.protect(enforcement);
-        if let Err(error) = self.converge(&parts) {
+        if std::mem::take(&mut self.is_torn) {
+            // The missing parts must come back before the latch, not with it.
+            self.write_each(ruleset, &mut errors);
+        } else if let Err(error) = self.converge(&parts) {
             tracing::debug!(%error, "cannot write the ruleset at once; writing part by part");
             self.write_each(ruleset, &mut errors);
         }
@@ -285,6 +291,7 @@ impl Firewall {
     }
 
     fn write_each(&mut self, ruleset: Ruleset<'_>, errors: &mut BTreeMap<Component, Vec<Error>>) {
+        let revision = self.foreign_revision();
         // A read waits a while for another owner to exit, so each table gets one attempt.
         let reads = self.connections.each_mut().map(Connection::refresh);
         let mut lacks_policies = false;
@@ -296,6 +303,13 @@ impl Firewall {
             let (component, table) = (part.component, part.stage.table);
             // A VIP must not forward to a new backend whose policies are missing.
             if lacks_policies && component == Component::VipRules {
+                continue;
+            }
+            // A flush may have removed the first parts again, for which a new latch would vouch.
+            // Any other program's change leads to another write.
+            let is_new_latch = component == Component::Latch && !self.has_latch();
+            if is_new_latch && self.foreign_revision() != revision {
+                self.is_torn = true;
                 continue;
             }
             let parts = [part];

@@ -19,7 +19,7 @@ use weft_tests::kernel::{nft, pretend_old_kernel};
 use weft_tests::policies::file::apply;
 use weft_tests::problems::{Code, wait_problem};
 use weft_tests::traffic::{Background, Stream, TcpFlow, bind_udp, reaches, wait_reaches};
-use weft_tests::{Container, Fabric, Host, Netns, host, scenario};
+use weft_tests::{Container, Fabric, Host, Netns, deadline, host, scenario};
 
 use super::policy_gaps::{JAIL, hears, shell, udp};
 use super::policy_limits::launch;
@@ -118,6 +118,13 @@ fn flushes_under_a_flood_let_nothing_pass_and_break_no_connection() -> Result<()
         connection.finish()?;
         let pause = datagrams.finish()?.longest_gap();
         println!("allowed datagrams paused for at most {pause:?}");
+
+        // These come while the router repairs, so it falls back to writing part by part.
+        for _ in 0..150 {
+            nft(hosts[0].netns(), "flush ruleset\n")?;
+            deadline::pause(Duration::from_millis(20));
+        }
+        wait_reaches(front.netns(), web.address(), SOON)?;
 
         hosts[0].kill()?;
         nft(hosts[0].netns(), "flush ruleset\n")?;
