@@ -1,5 +1,5 @@
-//! CPU and memory use of an idle router. The limits are for the release binary; a debug build gets
-//! higher ones.
+//! CPU and memory use of an idle router. The limits are for the release binary; a debug build has
+//! its own.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ fn an_idle_router_in_a_mesh_of_three_uses_under_half_a_percent_of_a_core_and_24_
         .components()
         .any(|part| part.as_os_str() == "debug");
     let (largest_share, largest_resident) = if debug {
-        (0.03, 48_000_000)
+        (0.03, 12_000_000)
     } else {
         (0.005, 24_000_000)
     };
@@ -33,7 +33,12 @@ fn an_idle_router_in_a_mesh_of_three_uses_under_half_a_percent_of_a_core_and_24_
         for (host, before) in hosts.iter().zip(before) {
             let used = host.running()?.cpu_time()?.saturating_sub(before);
             let share = used.as_secs_f64() / begin.elapsed().as_secs_f64();
-            let resident = host.running()?.resident_bytes()?;
+            // Most of a debug build's memory is its unoptimised code, as far as the kernel maps it.
+            let resident = if debug {
+                host.running()?.anonymous_bytes()?
+            } else {
+                host.running()?.resident_bytes()?
+            };
             ensure_in_time!(
                 share < largest_share,
                 "{}: {:.2} % of a core",

@@ -130,15 +130,27 @@ impl Process {
     /// # Errors
     /// When it has ended.
     pub fn resident_bytes(&self) -> Result<u64> {
+        self.memory("VmRSS:")
+    }
+
+    /// The part of [`Self::resident_bytes`] that no file backs: the heap and the stacks.
+    ///
+    /// # Errors
+    /// When the process has ended.
+    pub fn anonymous_bytes(&self) -> Result<u64> {
+        self.memory("RssAnon:")
+    }
+
+    fn memory(&self, field: &str) -> Result<u64> {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid()))?;
         let line = status
             .lines()
-            .find_map(|line| line.strip_prefix("VmRSS:"))
-            .context("no VmRSS: it has ended")?;
+            .find_map(|line| line.strip_prefix(field))
+            .with_context(|| format!("no {field} it has ended"))?;
         let kib: u64 = line
             .split_whitespace()
             .next()
-            .context("VmRSS is empty")?
+            .with_context(|| format!("{field} is empty"))?
             .parse()?;
         Ok(kib * 1024)
     }
