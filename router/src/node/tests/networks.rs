@@ -136,7 +136,8 @@ fn a_call_for_the_members_is_answered_when_one_joins_a_followed_network() {
     };
     let id = "web".into();
     bench.call(Request::Register { id, registration });
-    bench.quiet();
+    // Time passes here, while the peer receives all that is sent to it.
+    set_remote(&mut bench, &mut peers, 1, None);
     let local = &mut bench.node.local;
     let known = Some(
         local
