@@ -161,6 +161,15 @@ fn a_call_for_the_members_is_answered_when_one_joins_a_followed_network() {
     assert_eq!(Vec::from_iter(members.networks.keys()), ["back", "front"]);
 }
 
+/// Adds an egress IP, which may select any container whose names are still unknown.
+fn hold_unnamed_containers(bench: &mut Bench) {
+    let egress = Egress([192, 0, 2, 51].into());
+    let entry = ClusterEntry::new(&("job".to_owned(), false), Some(&egress));
+    let mesh = &mut bench.node.peers.network.mesh;
+    mesh.set_cluster_entry(entry, bench.now).unwrap();
+    bench.quiet();
+}
+
 fn count_updates(outputs: &[Output]) -> usize {
     let is_update = |output: &&Output| matches!(output, Output::KernelUpdate(_));
     outputs.iter().filter(is_update).count()
@@ -169,6 +178,7 @@ fn count_updates(outputs: &[Output]) -> usize {
 #[test]
 fn a_batch_is_one_update_and_a_failure_keeps_only_its_own_container_closed() {
     let mut bench = Bench::new();
+    hold_unnamed_containers(&mut bench);
     let ids = ["c0", "c1", "c2"];
     for id in ids {
         attach_endpoint(&mut bench, id);
@@ -225,11 +235,7 @@ fn starts_that_arrive_together_share_one_update_which_no_stop_overtakes() {
 #[test]
 fn a_container_that_may_have_an_egress_ip_is_held_until_it_has_its_names() {
     let mut bench = Bench::new();
-    let egress = Egress([192, 0, 2, 51].into());
-    let entry = ClusterEntry::new(&("job".to_owned(), false), Some(&egress));
-    let mesh = &mut bench.node.peers.network.mesh;
-    mesh.set_cluster_entry(entry, bench.now).unwrap();
-    bench.quiet();
+    hold_unnamed_containers(&mut bench);
     attach_endpoint(&mut bench, "c1");
     assert!(!is_open(&bench));
     bench.call(set_name("c1", "job"));
