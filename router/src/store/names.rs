@@ -41,24 +41,3 @@ pub(crate) fn decode(file: &[u8], state: State) -> Vec<FormerName> {
     }
     names
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_golden_file_keeps_its_meaning() {
-        let golden = include_str!("../../../tests/golden/0.3/names/former.hex");
-        let golden = hex::decode(golden.trim()).unwrap();
-        let names = vec![FormerName {
-            name: "db".to_owned(),
-            namespace: Some("shop".to_owned()),
-            network: Some("back".to_owned()),
-            is_private: true,
-            is_alias: true,
-            hours: 7,
-        }];
-        assert_eq!(decode(&golden, State::default()), names);
-        assert_eq!(encode(names), golden);
-    }
-}

@@ -16,8 +16,8 @@ use weft_testbed::Directory;
 use super::{POLICY, assert_filled, filled};
 use crate::policy::entries::AppliedPolicy;
 use crate::routes::{Announcer, SavedRoutes};
-use crate::store::State;
 use crate::store::io::{self, Store, protection};
+use crate::store::{State, names};
 
 const SECRET: ClusterKey = ClusterKey::Secret([9; 32]);
 const SAVED_AT: Duration = Duration::from_secs(1_800_000_000);
@@ -105,8 +105,9 @@ fn every_golden_state_directory_is_loaded_with_its_meaning() {
         .filter(|golden| golden.exists())
         .map(|golden| unpack(&golden))
         .collect();
-    // A name with a dot is another generation of a file.
-    let kinds = io::FILES.into_iter().filter(|name| !name.contains('.'));
+    // A name with a dot is another generation of a file, and `names` has a test of its own.
+    let kinds = io::FILES.into_iter();
+    let kinds = kinds.filter(|name| !name.contains('.') && *name != "names");
     for name in kinds.chain([protection::SECRET]) {
         assert!(
             unpacked.iter().any(|dir| dir.path().join(name).exists()),
@@ -158,6 +159,22 @@ fn every_golden_state_directory_is_loaded_with_its_meaning() {
         let entries = mesh.cluster_entries();
         assert!(entries.in_force().all(|entry| entries.is_trusted(entry)));
     }
+}
+
+#[test]
+fn the_golden_file_of_former_names_is_loaded_with_its_meaning() {
+    let dir = unpack(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/golden/0.3/names"));
+    let (store, _) = Store::open(dir.path()).unwrap();
+    let former = vec![weft_dns::FormerName {
+        name: "db".to_owned(),
+        namespace: Some("shop".to_owned()),
+        network: Some("back".to_owned()),
+        is_private: true,
+        is_alias: true,
+        hours: 7,
+    }];
+    assert_eq!(names::decode(&store.names(), State::default()), former);
+    assert_eq!(names::encode(former), store.names());
 }
 
 /// Returns [`filled`] with the fields of `later.hex`, except its attachment.
