@@ -105,7 +105,7 @@ impl System {
                 weft::clear(stage, &[], "fastpath")
             }
             Self::Policies => {
-                weft::clear(stage, &[], "fastpath").and_then(|()| policies::enforce(stage, 1000))
+                weft::clear(stage, &[], "fastpath").and_then(|()| enforce(stage, 1000))
             }
             Self::Native => weft::clear(stage, &["--native-routing", "eth0"], "native"),
             Self::Wireguard => wireguard::in_kernel(stage),

@@ -273,8 +273,9 @@ spec:
         );
         assert!(error.contains("too large"), "{error}");
 
+        let first = read_among(&[("file", JSON)], &["file"], None).unwrap();
         let mut input = Input {
-            size: ClusterEntries::SIZE_LIMIT - 150,
+            size: ClusterEntries::SIZE_LIMIT - first.size,
             ..Input::default()
         };
         let list = format!(
