@@ -277,10 +277,9 @@ impl Prerequisites {
     }
 
     /// Updates `host.opened`: the interfaces on which IP forwarding is enabled only because Weft
-    /// needs it. Returns whether they have changed. If so, write the
-    /// [`routing_tables`](crate::routing_tables) before [`Self::enable_forwarding`]: their
-    /// forwarding filter (`subnets/forwarding.rs`) keeps these interfaces from routing other
-    /// traffic.
+    /// needs it. Returns whether they have changed. If so, write the ruleset before
+    /// [`Self::enable_forwarding`]: its forwarding filter (`subnets/forwarding.rs`) keeps these
+    /// interfaces from routing other traffic.
     pub async fn plan_forwarding(&mut self, needs: &Needs, host: &mut Arc<HostRouting>) -> bool {
         self.nics.is_router = settings::is_router(false);
         self.nics.is_router6 = settings::is_router(true);
