@@ -98,7 +98,8 @@ impl Manifest {
         self.add(item, &position, of_list, namespace)
     }
 
-    /// Returns the document from which [`Self::add_document`] and `kubectl apply` read these policies.
+    /// Returns the document from which [`Self::add_document`] and `kubectl apply` read these
+    /// policies.
     pub fn export(policies: &[Object]) -> Value {
         let item = |policy: &Object| {
             let (version, metadata) = match policy.kind {

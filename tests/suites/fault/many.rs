@@ -31,12 +31,16 @@ fn routers() -> Result<usize> {
     Ok(count)
 }
 
-/// The memory limit of a router. A debug build gets more, as in `e2e/idle.rs`.
-fn largest() -> Result<u64> {
+/// Returns a router's memory. The code of a debug build does not count, as in `e2e/idle.rs`.
+fn memory(host: &Host) -> Result<u64> {
     let debug = binary()?
         .components()
         .any(|part| part.as_os_str() == "debug");
-    Ok(if debug { 48_000_000 } else { 24_000_000 })
+    if debug {
+        host.running()?.anonymous_bytes()
+    } else {
+        host.running()?.resident_bytes()
+    }
 }
 
 /// Gives every host a static neighbour entry for every other. All namespaces share the limit of the
@@ -111,7 +115,7 @@ fn sessions(status: &serde_json::Value) -> usize {
     reason = "figures are read by people, with --nocapture"
 )]
 pub(super) fn many_routers(fabric: &Fabric) -> Result<()> {
-    let (count, largest) = (routers()?, largest()?);
+    let count = routers()?;
     let mut hosts = fabric.hosts(count)?;
     introduce(&hosts)?;
     let first: Vec<String> = hosts[..2]
@@ -138,10 +142,7 @@ pub(super) fn many_routers(fabric: &Fabric) -> Result<()> {
     let (before, watched) = (spent()?, deadline::now());
     deadline::pause(WATCHED);
     let share = (spent()? - before).as_secs_f64() / watched.elapsed().as_secs_f64();
-    let resident = hosts
-        .iter()
-        .map(|host| host.running()?.resident_bytes())
-        .collect::<Result<Vec<_>>>()?;
+    let resident = hosts.iter().map(memory).collect::<Result<Vec<_>>>()?;
     let most = resident.into_iter().max().unwrap_or_default();
 
     let half = count / 2;
@@ -167,7 +168,7 @@ pub(super) fn many_routers(fabric: &Fabric) -> Result<()> {
         share * 100.0
     );
     ensure_in_time!(formed < FORMED, "one mesh only after {formed:.1?}");
-    ensure!(most < largest, "{most} bytes resident");
+    ensure!(most < 24_000_000, "{most} bytes resident");
     ensure_in_time!(share < SHARE, "{:.0} % of a core at rest", share * 100.0);
     ensure_in_time!(agreed < AGREED, "agreed only after {agreed:.1?}");
     Ok(())
