@@ -256,6 +256,7 @@ fn a_peer_with_another_secret_is_refused() -> Result<()> {
         hosts[1].set_secret("a wrong secret");
         let first = hosts[0].address().to_string();
         hosts[0].launch(&[])?;
+        hosts[0].wait_status("the router runs", Duration::from_secs(10), |_| true)?;
         hosts[1].launch(&[&first])?;
         hosts[1].wait_status(
             "the connection is refused with a reason",
