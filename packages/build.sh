@@ -64,8 +64,11 @@ mkdir "$tree/DEBIAN"
 cd "$work"
 echo "Source: weft" >debian/control
 libraries=
-! readelf --dynamic "$tree/usr/bin/"* | grep -q NEEDED ||
-  libraries=$(dpkg-shlibdeps -O "$tree/usr/bin/"* | sed -n 's/^shlibs:Depends=//p')
+if readelf --dynamic "$tree/usr/bin/"* | grep -q NEEDED; then
+  # Debian's own libraries come before those that no package has, such as a newer GCC's.
+  multiarch=$(dpkg-architecture -a "$architecture" -q DEB_HOST_MULTIARCH)
+  libraries=$(dpkg-shlibdeps -O -l"/lib/$multiarch" "$tree/usr/bin/"*)
+fi
 
 install -m 755 -t "$tree/DEBIAN" "$here/postinst" "$here/prerm" "$here/postrm"
 cat >"$tree/DEBIAN/control" <<CONTROL
@@ -75,7 +78,7 @@ Architecture: $architecture
 Maintainer: The authors of Weft <weft@weft.invalid>
 Installed-Size: $(find "$tree" -type f ! -path '*/DEBIAN/*' -printf '%s\n' |
   awk '{ kib += int($1 / 1024) + 1 } END { print kib }')
-Depends: $libraries
+Depends: ${libraries#shlibs:Depends=}
 Section: net
 Priority: optional
 Description: gossip mesh overlay network for containers
