@@ -155,7 +155,8 @@ fn settle(machines: &[Machine], questions: &[Question]) -> Result<Observations> 
     deadline::until("the answers have settled", SETTLED, || {
         let before = std::mem::replace(&mut last, observe(machines, questions)?);
         Ok((before == last).then_some(before))
-    })
+    })?;
+    Ok(last)
 }
 
 fn compare(baseline: &Observations, now: &Observations, drops_input: bool) -> Result<()> {

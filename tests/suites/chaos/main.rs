@@ -26,7 +26,6 @@ fn number(name: &str) -> Option<u64> {
 }
 
 /// Runs one seed after the other, and prints the summary of each.
-#[expect(clippy::print_stdout, reason = "a long run shows its progress")]
 fn for_each_seed(run: impl Fn(&Fabric, u64) -> Result<String>) -> Result<()> {
     let end = deadline::now() + Duration::from_secs(60 * number("WEFT_MINUTES").unwrap_or(0));
     for seed in number("WEFT_SEED").unwrap_or(1).. {

@@ -387,7 +387,7 @@ fn a_previous_result_is_kept_and_extended() -> Result<()> {
                 "routes": [{"dst": "198.51.100.0/24", "gw": "192.0.2.1"}],
                 "dns": {"domain": "before"},
             });
-            let list = network_with(&host, version, json!({"prevResult": previous.clone()}))?;
+            let list = network_with(&host, version, json!({"prevResult": previous}))?;
             let result = runtime.add(&list, &attachment)?.result;
             conforms(version, &result)?;
             for key in ["interfaces", "ips", "routes"] {

@@ -45,7 +45,6 @@ fn quantile(times: &mut [Duration], part: f64) -> Duration {
         .unwrap_or_default()
 }
 
-#[expect(clippy::print_stdout, reason = "figures are read by people")]
 fn print(what: &str, times: &mut [Duration]) {
     let (half, most, all) = (
         quantile(times, 0.5),

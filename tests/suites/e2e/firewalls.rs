@@ -102,7 +102,6 @@ impl Site {
 
     /// Waits for a problem with this chain whose commands begin with `start`, and runs them in the
     /// host's system.
-    #[expect(clippy::print_stdout, reason = "the outages of tests/faults.md")]
     fn follow_advice(&self, chain: &str, start: &str) -> Result<()> {
         let is_it = |problem: &&Problem| {
             let first = problem.remedy.commands.first();

@@ -8,11 +8,6 @@
 //!
 //! With `--nocapture`, these tests print the outages that `tests/faults.md` lists.
 
-#![expect(
-    clippy::print_stdout,
-    reason = "the times are printed for the documentation"
-)]
-
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::process::Command;
 use std::time::Duration;

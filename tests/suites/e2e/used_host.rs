@@ -48,7 +48,6 @@ fn a_host_works_as_it_did_before_weft() -> Result<()> {
     Ok(())
 }
 
-#[expect(clippy::print_stdout, reason = "a failure shows what was drawn")]
 fn run(seed: u64) -> Result<()> {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut draw = Draw::new(seed, &mut rng);

@@ -75,10 +75,6 @@ impl Traffic {
     }
 
     /// How long after `since` the last packet was lost, out of the host and into it.
-    #[expect(
-        clippy::print_stdout,
-        reason = "figures are read by people, with --nocapture"
-    )]
     fn verify(self, what: &str, since: Instant) -> Result<()> {
         let end = deadline::now();
         let [outward, inward] =
@@ -117,10 +113,6 @@ fn advertised(stage: &Stage, begin: Instant) -> Result<Duration> {
     Ok(begin.elapsed())
 }
 
-#[expect(
-    clippy::print_stdout,
-    reason = "figures are read by people, with --nocapture"
-)]
 fn renumbered(fabric: &Fabric, datapath: &str) -> Result<()> {
     let stage = stage(fabric, datapath)?;
     let traffic = Traffic::start(&stage)?;
@@ -157,10 +149,6 @@ fn a_host_that_gets_another_address_is_reached_again_by_fastpath() -> Result<()>
     scenario(|fabric| renumbered(fabric, "fastpath"))
 }
 
-#[expect(
-    clippy::print_stdout,
-    reason = "figures are read by people, with --nocapture"
-)]
 fn unplugged(fabric: &Fabric, datapath: &str) -> Result<()> {
     let stage = stage(fabric, datapath)?;
     let traffic = Traffic::start(&stage)?;

@@ -118,10 +118,6 @@ fn fill(stranger: &Netns, host: &Host, most: usize) -> Result<usize> {
     )
 }
 
-#[expect(
-    clippy::print_stdout,
-    reason = "figures are read by people, with --nocapture"
-)]
 fn full(fabric: &Fabric, datapath: &str) -> Result<()> {
     let stranger = fabric.host("stranger")?;
     let mut hosts = fabric.hosts(2)?;

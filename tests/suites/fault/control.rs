@@ -200,10 +200,6 @@ fn times_to_attach(fabric: &Fabric, host: &Host, round: &str) -> Result<Vec<Dura
     (0..7).map(attach).collect()
 }
 
-#[expect(
-    clippy::print_stdout,
-    reason = "figures are read by people, with --nocapture"
-)]
 pub(super) fn attach_in_a_flood(fabric: &Fabric) -> Result<()> {
     let stranger = fabric.host("stranger")?;
     let (mut host, mut decoy) = (fabric.host("host1")?, fabric.host("decoy")?);

@@ -58,10 +58,6 @@ fn stage(fabric: &Fabric, secret: Option<&str>, datapath: &str) -> Result<Stage>
 }
 
 /// A flood of junk to each port of host1 while a stream runs.
-#[expect(
-    clippy::print_stdout,
-    reason = "figures are read by people, with --nocapture"
-)]
 fn flooded(fabric: &Fabric, secret: Option<&str>, datapath: &str, ports: &[u16]) -> Result<()> {
     let stage = stage(fabric, secret, datapath)?;
     let Stage {

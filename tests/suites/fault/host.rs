@@ -106,10 +106,6 @@ fn a_frozen_router_costs_the_others_nothing_and_no_address_is_given_twice() -> R
 }
 
 /// A router with five percent of a CPU keeps its peers. Beside other tests, it would get less.
-#[expect(
-    clippy::print_stdout,
-    reason = "figures are read by people, with --nocapture"
-)]
 pub(crate) fn starved_router(fabric: &Fabric) -> Result<()> {
     let lasting = lasting()?;
     let (hosts, containers) = stage(fabric, 4, &[])?;

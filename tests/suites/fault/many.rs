@@ -110,10 +110,6 @@ fn sessions(status: &serde_json::Value) -> usize {
         .len()
 }
 
-#[expect(
-    clippy::print_stdout,
-    reason = "figures are read by people, with --nocapture"
-)]
 pub(super) fn many_routers(fabric: &Fabric) -> Result<()> {
     let count = routers()?;
     let mut hosts = fabric.hosts(count)?;

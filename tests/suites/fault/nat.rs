@@ -74,10 +74,6 @@ fn stage(fabric: &Fabric) -> Result<(Vec<Host>, Vec<Container>)> {
     Ok((hosts, containers))
 }
 
-#[expect(
-    clippy::print_stdout,
-    reason = "figures are read by people, with --nocapture"
-)]
 fn followed(fabric: &Fabric, what: &str, udp: u8, rest: u8) -> Result<()> {
     let (mut hosts, containers) = stage(fabric)?;
     let inward = Pinger::start(containers[1].netns(), containers[0].address(), BEAT)?;

@@ -53,10 +53,6 @@ fn nothing_is_acknowledged(host: &Host, container: &Container) -> Result<()> {
 }
 
 /// Makes a disk fail and recover under running traffic.
-#[expect(
-    clippy::print_stdout,
-    reason = "figures are read by people, with --nocapture"
-)]
 fn broken(fabric: &Fabric, arguments: &[&str], datapath: &str) -> Result<()> {
     let mut hosts = fabric.hosts(2)?;
     let disk = Disk::mount(&hosts[0].state_dir(), 64)?;

@@ -122,10 +122,6 @@ impl Passed {
 
 /// Sends a storm of `amount` frames during other traffic, and checks the effect on that traffic and
 /// on the routers.
-#[expect(
-    clippy::print_stdout,
-    reason = "figures are read by people, with --nocapture"
-)]
 fn weathered(
     what: &str,
     stage: &Stage,
@@ -233,10 +229,6 @@ fn inventing(evil: &Container, to: &Container) -> Result<impl FnMut(u64) -> Vec<
     })
 }
 
-#[expect(
-    clippy::print_stdout,
-    reason = "figures are read by people, with --nocapture"
-)]
 fn shouted(stage: &Stage) -> Result<()> {
     let datapath = stage.datapath;
     let passed = weathered("broadcasts", stage, BROADCASTS, shouting(&stage.evil)?)?;
@@ -269,10 +261,6 @@ fn known(host: &Netns) -> Result<(usize, usize)> {
     Ok((bridge, device))
 }
 
-#[expect(
-    clippy::print_stdout,
-    reason = "figures are read by people, with --nocapture"
-)]
 fn invented(fabric: &Fabric, stage: &Stage) -> Result<()> {
     let datapath = stage.datapath;
     let before = stage
@@ -333,10 +321,6 @@ pub(super) fn stormy(fabric: &Fabric, datapath: &'static str) -> Result<()> {
     invented(fabric, &stage)
 }
 
-#[expect(
-    clippy::print_stdout,
-    reason = "figures are read by people, with --nocapture"
-)]
 pub(super) fn pod_that_invents_addresses(fabric: &Fabric) -> Result<()> {
     let stage = stage(fabric, "fastpath", true)?;
     let before = stage

@@ -76,7 +76,6 @@ fn generated_programs_on_a_candidate_reach_no_isolated_backend() -> Result<()> {
 }
 
 /// Runs an attacker's seeds one after the other. Two are enough for both IP versions.
-#[expect(clippy::print_stdout, reason = "a long run shows its progress")]
 fn run_seeds(run: fn(u64) -> Result<()>) -> Result<()> {
     let mut failed = Vec::new();
     for seed in weft_tests::seeds(1..3) {
@@ -124,7 +123,6 @@ fn a_printed_scenario_reads_back() -> Result<()> {
 }
 
 /// Runs named scenarios in parallel, and shrinks the first that breaks a law.
-#[expect(clippy::print_stdout, reason = "a long run shows its progress")]
 fn run_all(scenarios: Vec<(String, Scenario)>) -> Result<()> {
     // Each flow of a round has a socket.
     weft_tests::sys::raise_descriptor_limit();
@@ -200,7 +198,6 @@ fn run(
 }
 
 /// Saves the evidence of a failure. An error is only printed, so that it does not hide the failure.
-#[expect(clippy::print_stdout, reason = "for the person who reads the failure")]
 fn dump(lab: &Lab<'_>, name: &str) {
     let Some(directory) = std::env::var_os("WEFT_DUMP") else {
         return;
@@ -212,7 +209,6 @@ fn dump(lab: &Lab<'_>, name: &str) {
     }
 }
 
-#[expect(clippy::print_stdout, reason = "for the person who inspects the hosts")]
 fn hold(fabric: &weft_tests::Fabric, failure: &Failure) {
     if let Some(seconds) = number("WEFT_HOLD") {
         println!(

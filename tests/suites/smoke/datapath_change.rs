@@ -90,10 +90,6 @@ impl Traffic {
     /// Checks that traffic between the first two hosts stalled for at most `takeover` after the
     /// fault began, and that nothing was lost or duplicated after it ended. Other traffic must be
     /// unaffected.
-    #[expect(
-        clippy::print_stdout,
-        reason = "figures are read by people, with --nocapture"
-    )]
     fn verify(self, takeover: Duration, blocked: Instant, unblocked: Instant) -> Result<()> {
         let trails = [
             ("ping", self.ping.finish()?),

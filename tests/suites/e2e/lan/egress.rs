@@ -113,7 +113,6 @@ fn the_containers_of_a_name_use_the_egress_vip_and_others_their_host_address() -
 
 /// Egress works again within two seconds after the VIP's owner loses power, and never uses another
 /// source address.
-#[expect(clippy::print_stdout, reason = "the figure is for people")]
 pub(crate) fn power_loss(fabric: &Fabric, secret: Option<&str>) -> Result<()> {
     let (mut site, _greeter, server) = with_egress(fabric, secret, &[])?;
     let dead = site.first_owner()?;

@@ -125,7 +125,6 @@ fn all_containers_of_a_name_share_a_published_address_by_tcp_and_udp_and_both_ve
 }
 
 /// A client gets replies again within a second after the VIP's owner loses power.
-#[expect(clippy::print_stdout, reason = "the figure is for people")]
 pub(crate) fn power_loss(fabric: &Fabric, size: usize, secret: Option<&str>) -> Result<()> {
     let (mut site, dead) = published(fabric, size, secret)?;
     let visitor = Visitor::start(site.outside.netns(), INGRESS);

@@ -85,10 +85,6 @@ fn all_talk(containers: &[Container]) -> Result<bool> {
     Ok(true)
 }
 
-#[expect(
-    clippy::print_stdout,
-    reason = "a run of an hour must show its progress"
-)]
 fn random_faults(fabric: &Fabric) -> Result<()> {
     let seed = std::env::var("WEFT_SEED")
         .ok()
