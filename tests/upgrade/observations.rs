@@ -79,7 +79,7 @@ impl Difference<'_> {
 /// The words of the changelog, and the differences that they announce.
 type Change = (&'static str, fn(&Difference<'_>) -> bool);
 
-const CHANGES: [Change; 4] = [
+const CHANGES: [Change; 5] = [
     ("Containers resolve names behind ufw", |one| {
         one.drops_input && one.is_new_name()
     }),
@@ -89,6 +89,10 @@ const CHANGES: [Change; 4] = [
     ("has a network of another driver", |one| {
         let keeps_old_ones = one.before.split(' ').all(|old| one.now.contains(old));
         one.client == "mixed" && matches!(one.question, Question::Name(_)) && keeps_old_ones
+    }),
+    ("names on Weft come before those on a bridge", |one| {
+        let is_own_name = *one.question == Question::Name("mixed".into());
+        one.client == "mixed" && is_own_name && one.now.starts_with("10.")
     }),
     ("from its own address on that network", |one| {
         let is_answered = !one.before.is_empty() && !one.now.is_empty();
