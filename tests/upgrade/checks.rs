@@ -159,14 +159,16 @@ pub(crate) fn wait_inventory(cluster: &Cluster<'_>, before: &[Value]) -> Result<
 }
 
 /// Returns the families and names of each host's nftables tables, and its `unreachable` routes.
+/// Those lack their destinations, because a host may get another block of addresses meanwhile.
 pub(crate) fn tables(cluster: &Cluster<'_>) -> Result<Vec<BTreeSet<String>>> {
     let of_host = |host: &Host| {
         let filters = host.netns().filters()?;
         let routes = host.netns().ip("route show table all type unreachable")?;
+        let routes = routes.lines().filter_map(|line| line.splitn(3, ' ').nth(2));
         Ok(filters
             .lines()
             .filter(|line| line.starts_with("table "))
-            .chain(routes.lines())
+            .chain(routes)
             .map(str::to_owned)
             .collect())
     };
