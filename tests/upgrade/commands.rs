@@ -105,6 +105,10 @@ fn the_guides_of_the_baseline_work_with_this_build_and_print_what_they_show() ->
                 )?;
             }
             for (page, heading) in sections {
+                // It removes a third host, which the quick start does not have.
+                if *heading == "## Remove a host" {
+                    machines[2].shell("ssh host1 weft token | ./weft join -")?;
+                }
                 let path = source.join(page);
                 let steps = page::section(path.to_str().context("not UTF-8")?, heading)?;
                 steps.iter().try_for_each(|step| step.follow(&machines))?;
