@@ -162,7 +162,7 @@ pub(crate) fn marked(mark: u32, is_ipv4: bool, target: Target) -> [Routing; 2] {
 pub(crate) enum Owner {
     /// The routes of the main table whose metric has these upper 16 bits.
     Metrics(u32),
-    /// This table, and the rules that name it.
+    /// A routing table, and the rules that look it up.
     Table(u32),
     /// The same, and for each of those rules the [`Action::MainIfGrouped`] before it.
     TableAfterMain(u32),

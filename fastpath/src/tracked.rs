@@ -1,5 +1,5 @@
-//! The one way in which routes, routing rules, VIP addresses and tc filters converge: the steps
-//! from what the kernel has to what Weft wants.
+//! Reconciles routes, routing rules, VIP addresses and tc filters: computes the changes from the
+//! observed state to the desired state.
 //!
 //! The observed side is always read from the kernel, and holds only Weft's own objects. So nothing
 //! is trusted because it was once written, and no step removes an object of another program.

@@ -159,7 +159,7 @@ impl Firewall {
         &self.connections[position(table)]
     }
 
-    /// Reads the tables, so that the questions about an earlier run need not each do so.
+    /// Reads and caches the tables, for the queries at startup.
     pub fn read(&mut self) {
         for connection in &mut self.connections {
             // Each question and each write meets the error again.
@@ -483,7 +483,7 @@ impl Firewall {
         part.map_or_else(|| self.former_part(stage), |part| Ok(Some(part)))
     }
 
-    /// Whether the kernel has an earlier run's rules. This reads only the smaller table.
+    /// Whether Weft's rules are already installed. This reads only the smaller table.
     pub(crate) fn has_rules(&self) -> bool {
         let found = self.observe(FRAMES).ok().and_then(|state| state.table);
         found.is_some_and(|table| table.has_base_chain())

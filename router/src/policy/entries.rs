@@ -15,7 +15,7 @@ impl AppliedPolicy {
     /// routers that have lost their policies that there are none.
     pub const NONE: &str = "none";
 
-    /// What precedes the name in the ID of a `ClusterNetworkPolicy`, and wherever it is shown.
+    /// The prefix of the ID and the display name of a `ClusterNetworkPolicy`.
     pub const CLUSTER_PREFIX: &str = "cluster:";
 
     /// Returns the ID of the entry for a policy of either kind.
