@@ -489,6 +489,10 @@ impl Host {
     /// When `weft attach` fails or prints no address.
     pub fn attach_with(&self, container: &mut Container, arguments: &[&str]) -> Result<Ipv4Addr> {
         let mut words = vec!["attach"];
+        // The first address needs an election and several writes, which a busy machine delays.
+        if Mode::current() == Mode::Untimed && !arguments.contains(&"--timeout") {
+            words.extend(["--timeout", "40s"]);
+        }
         words.extend(arguments);
         words.push(container.netns().name());
         let address = first_address(&self.expect(&words)?)?;
