@@ -33,6 +33,8 @@ const INTERVAL: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_secs(1);
 /// An exchange is abandoned if the peer does not answer a request within this time.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a batch may take while its records keep arriving. A peer cannot hold it up for longer.
+const BATCH_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of peers queued for an early anti-entropy exchange. When the queue is full, the
 /// oldest is dropped.
 const PREFERRED_LIMIT: usize = 4;
@@ -65,6 +67,8 @@ impl LocalState<'_> {
 struct Exchange {
     peer: PeerName,
     deadline: Instant,
+    /// The latest deadline of the current batch.
+    limit: Instant,
     /// The records, by peer name, that are outdated locally and have not been requested yet.
     outdated: Vec<PeerName>,
     /// The peers whose records have been requested but not received yet.
@@ -208,6 +212,7 @@ impl AntiEntropy {
             && exchange.peer == peer
         {
             exchange.deadline = now;
+            exchange.limit = now;
             self.preferred.retain(|other| *other != peer);
             self.preferred.push_front(peer);
         }
@@ -249,6 +254,7 @@ impl AntiEntropy {
         self.exchange = Some(Exchange {
             peer: session.peer,
             deadline: now + ANSWER_TIMEOUT,
+            limit: now + ANSWER_TIMEOUT,
             outdated: Vec::new(),
             expected: Vec::new(),
             changed: false,
@@ -299,7 +305,11 @@ impl AntiEntropy {
             return Progress::Wait;
         }
 
+        let awaited = exchange.expected.len();
         exchange.expected.retain(|name| !names.contains(name));
+        if exchange.expected.len() < awaited {
+            exchange.deadline = exchange.limit.min(now + ANSWER_TIMEOUT);
+        }
         exchange.changed |= changed;
         if exchange.expected.is_empty() {
             self.fetch_next(entropy, now)
@@ -322,6 +332,7 @@ impl AntiEntropy {
         let rest = exchange.outdated.len().saturating_sub(BATCH);
         exchange.expected = exchange.outdated.split_off(rest);
         exchange.deadline = now + ANSWER_TIMEOUT;
+        exchange.limit = now + BATCH_TIMEOUT;
         Progress::Fetch(exchange.expected.clone())
     }
 
@@ -492,6 +503,22 @@ mod tests {
                 Some(next)
             );
         }
+    }
+
+    #[test]
+    fn a_batch_goes_on_while_its_records_arrive_but_not_for_ever() {
+        let (start, mut entropy) = (origin(), Entropy::seeded(1));
+        let mut anti_entropy = AntiEntropy::new(start);
+        anti_entropy.begin(&[session(1)], &mut entropy, start);
+        anti_entropy.summary(name(1), (10..99).map(name).collect(), &mut entropy, start);
+        let mut due_after = |record: u64, seconds: u32| {
+            let now = start + seconds * SECOND;
+            anti_entropy.entries(name(1), &[name(record)], true, &mut entropy, now);
+            anti_entropy.due() - start
+        };
+        assert_eq!(due_after(10, 4), 4 * SECOND + ANSWER_TIMEOUT);
+        assert_eq!(due_after(10, 8), 4 * SECOND + ANSWER_TIMEOUT, "a repeat");
+        assert_eq!(due_after(11, 29), BATCH_TIMEOUT);
     }
 
     #[test]
