@@ -89,7 +89,9 @@ pub struct Enforcement {
     members: Arc<conditions::SetMembers>,
     /// The host veths of the isolated containers.
     isolated: BTreeSet<String>,
-    /// The host veths that need the rules: those, and the ones on private networks.
+    /// The ports, on any bridge, of those whose egress is isolated.
+    senders: BTreeSet<String>,
+    /// The host veths that need the rules: the isolated ones, and the ones on private networks.
     restricted: BTreeSet<String>,
     /// The sets of the private networks.
     layout: Arc<Layout>,
@@ -186,6 +188,9 @@ impl Enforcement {
         let mut frames = frames::table(bridge, &isolated, networks, &layout);
         layout.fill(&networks.cluster, packets.as_mut(), &mut frames);
 
+        let senders = isolated.iter();
+        let senders = senders.filter(|one| one.is_enforced(Direction::Egress));
+        let senders = senders.flat_map(Isolated::ports).collect();
         let ports = isolated.iter().filter_map(|one| one.port);
         let isolated: BTreeSet<String> = ports.map(str::to_owned).collect();
         let private = networks.private.keys();
@@ -195,6 +200,7 @@ impl Enforcement {
             members: Arc::new(set_members),
             restricted: isolated.iter().chain(private).cloned().collect(),
             isolated,
+            senders,
             layout: Arc::new(layout),
             bridge: bridge.clone(),
             marks: marks.clone(),
@@ -256,6 +262,10 @@ impl Enforcement {
 
     pub(crate) fn is_protected(&self) -> bool {
         self.is_protected
+    }
+
+    pub(crate) fn senders(&self) -> &BTreeSet<String> {
+        &self.senders
     }
 
     /// Returns a desired state that keeps the tables of the router's previous run. New containers

@@ -112,6 +112,8 @@ pub fn run(config: Config, source: ConfigSource) -> anyhow::Result<()> {
     // Capabilities are per thread, so this precedes the first thread.
     capabilities::restrict(&paths).context("cannot drop unused capabilities")?;
     check(&config)?;
+    // The start of the cache drops `CAP_BPF`.
+    weft_fastpath::load_classifier();
     let flow_cache = flow_cache::start(&config)?;
 
     let mut reloader = Reloader::new(config, source);

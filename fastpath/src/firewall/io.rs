@@ -1,5 +1,6 @@
 //! Reads and writes our tables in the host's firewall. `parts.rs` lists their contents.
 
+mod classifier;
 mod conntrack;
 mod diagnosis;
 mod filters;
@@ -38,6 +39,7 @@ use crate::subnets::routing::HostRouting;
 use crate::{native, ruleset};
 use saved::SavedRuleset;
 
+pub use classifier::load_classifier;
 pub use conntrack::ConntrackCleaner;
 pub use diagnosis::OtherFirewalls;
 pub use filters::Filters;

@@ -64,6 +64,8 @@ pub struct Latch {
     pub(super) completes_checksums: bool,
     /// The containers' ports on Docker's gateway bridge. Empty unless `covers_ports`.
     pub(super) others: BTreeSet<String>,
+    /// The ports of the containers that an egress policy selects.
+    pub(super) senders: BTreeSet<String>,
 }
 
 impl Latch {
@@ -84,6 +86,7 @@ impl Latch {
             covers_ports: has_policies || has_plaintext,
             completes_checksums: has_policies,
             others: others.cloned().collect(),
+            senders: enforcement.senders().clone(),
         }
     }
 

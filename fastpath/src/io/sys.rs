@@ -1,5 +1,5 @@
 //! The system calls that have no safe wrapper: four ioctls, socket options, binding a packet
-//! socket, and adopting a file descriptor.
+//! socket, adopting a file descriptor, and loading an eBPF program.
 
 use std::ffi::c_int;
 use std::io;
@@ -289,6 +289,59 @@ fn socket_option(socket: BorrowedFd<'_>, option: c_int) -> io::Result<c_int> {
     };
     check(status)?;
     Ok(value)
+}
+
+/// `struct bpf_insn`.
+#[repr(C)]
+pub(crate) struct Instruction {
+    opcode: u8,
+    registers: u8,
+    offset: i16,
+    constant: i32,
+}
+
+impl Instruction {
+    pub(crate) const fn new(opcode: u8, to: u8, from: u8, offset: i16, constant: i32) -> Self {
+        let registers = if cfg!(target_endian = "little") {
+            from << 4 | to
+        } else {
+            to << 4 | from
+        };
+        Self {
+            opcode,
+            registers,
+            offset,
+            constant,
+        }
+    }
+}
+
+/// Loads a program that a tc filter can run.
+pub(crate) fn load_classifier(program: &[Instruction]) -> io::Result<OwnedFd> {
+    const BPF_PROG_LOAD: c_int = 5;
+    const BPF_PROG_TYPE_SCHED_CLS: u32 = 3;
+    /// The start of `union bpf_attr`. The kernel takes the rest for zero.
+    #[repr(C)]
+    struct Request {
+        kind: u32,
+        length: u32,
+        instructions: u64,
+        licence: u64,
+    }
+
+    let request = Request {
+        kind: BPF_PROG_TYPE_SCHED_CLS,
+        length: u32::try_from(program.len()).map_err(io::Error::other)?,
+        instructions: program.as_ptr().expose_provenance() as u64,
+        licence: c"MIT OR Apache-2.0".as_ptr().expose_provenance() as u64,
+    };
+    let size = size_of_val(&request);
+    // SAFETY: the kernel only reads the request and what it points to, which outlive the call.
+    let result = unsafe { libc::syscall(libc::SYS_bpf, BPF_PROG_LOAD, &raw const request, size) };
+    let descriptor = c_int::try_from(result).map_err(io::Error::other)?;
+    check(descriptor)?;
+    // SAFETY: the call has returned a new descriptor, which has no other owner.
+    Ok(unsafe { OwnedFd::from_raw_fd(descriptor) })
 }
 
 /// Registers a socket with the runtime.

@@ -1,7 +1,8 @@
-//! Traffic control (tc): the `clsact` qdisc of an interface, and classic BPF filters on its hooks.
+//! Traffic control (tc): the `clsact` qdisc of an interface, and BPF filters on its hooks.
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::os::fd::{AsRawFd as _, BorrowedFd};
 
 use netlink_packet_core::{
     DefaultNla, Emitable as _, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, Nla as _,
@@ -54,16 +55,31 @@ impl Hook {
     }
 }
 
+/// What a filter runs.
+#[derive(Clone, Copy)]
+pub(crate) enum Program {
+    Classic(&'static [libc::sock_filter]),
+    /// An eBPF program that the kernel has loaded.
+    Extended(BorrowedFd<'static>),
+}
+
 /// A filter. Its hook, priority and handle identify it on an interface.
 #[derive(Clone, Copy)]
 pub(crate) struct Filter {
     pub(crate) hook: Hook,
     pub(crate) priority: u16,
     pub(crate) handle: u32,
-    pub(crate) program: &'static [libc::sock_filter],
+    pub(crate) program: Program,
     /// The index of the interface to which matching frames go. Without one, the program returns
     /// the verdict.
     pub(crate) redirect: Option<u32>,
+}
+
+impl Filter {
+    /// Whether it only stands for its place.
+    pub(crate) fn is_empty(&self) -> bool {
+        matches!(self.program, Program::Classic([]))
+    }
 }
 
 /// A [`Filter`] of a known priority, as the kernel lists it.
@@ -71,7 +87,7 @@ pub(crate) struct Filter {
 pub(crate) struct Listed {
     hook: Hook,
     pub(crate) handle: u32,
-    /// The attribute with its instructions.
+    /// The attribute with its instructions; `None` for eBPF.
     program: Option<DefaultNla>,
 }
 
@@ -261,20 +277,27 @@ fn kind(name: &str) -> TcAttribute {
     TcAttribute::Kind(name.to_owned())
 }
 
-fn options(filter: Filter) -> [TcFilterBpfOption; 3] {
+fn options(filter: Filter) -> Vec<TcFilterBpfOption> {
     let raw = |kind, value| TcFilterBpfOption::Other(DefaultNla::new(kind, value));
-    let mut instructions = Vec::new();
-    for step in filter.program {
-        instructions.extend(step.code.to_ne_bytes());
-        instructions.extend([step.jt, step.jf]);
-        instructions.extend(step.k.to_ne_bytes());
-    }
-    let length = u16::try_from(filter.program.len()).expect("our programs are short");
     let verdict = match filter.redirect {
         Some(index) => raw(TCA_BPF_ACT, redirection(index)),
         None => TcFilterBpfOption::Flags(TcBpfFlags::DirectAction),
     };
-    [
+    let steps = match filter.program {
+        Program::Classic(steps) => steps,
+        Program::Extended(program) => {
+            let descriptor = program.as_raw_fd().cast_unsigned();
+            return vec![TcFilterBpfOption::ProgFd(descriptor), verdict];
+        }
+    };
+    let mut instructions = Vec::new();
+    for step in steps {
+        instructions.extend(step.code.to_ne_bytes());
+        instructions.extend([step.jt, step.jf]);
+        instructions.extend(step.k.to_ne_bytes());
+    }
+    let length = u16::try_from(steps.len()).expect("our programs are short");
+    vec![
         raw(TCA_BPF_OPS_LEN, length.to_ne_bytes().into()),
         raw(TCA_BPF_OPS, instructions),
         verdict,

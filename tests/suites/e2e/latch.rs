@@ -11,7 +11,7 @@ use std::os::fd::AsRawFd as _;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use nix::sys::socket::{MsgFlags, send};
 use weft_tests::cni::{Attachment, addresses, network, runtime};
 use weft_tests::frames::{self, checksum, mac_of};
@@ -294,16 +294,25 @@ fn status_names_a_port_that_cannot_have_the_filters() -> Result<()> {
     })
 }
 
-/// Returns the two fragments of a datagram to port 80. A checksum that starts at its destination
-/// port, and is written there, turns that into [`PORT`].
-fn fragments(from: &Container, to: &Container, id: u8) -> Result<Vec<Vec<u8>>> {
-    const UDP: usize = 14 + 20;
+/// The offset of the UDP header in a frame.
+const UDP: usize = 14 + 20;
+/// `struct virtio_net_hdr`, little-endian, with a checksum that starts at the destination port.
+const FORGED: [u8; 10] = [1, 0, 0, 0, 0, 0, 36, 0, 0, 0];
+const HONEST: [u8; 10] = [0; 10];
+
+/// Returns a datagram to port 80, which the checksum of [`FORGED`] turns into [`PORT`].
+fn turning(from: &Container, to: &Container) -> Result<Vec<u8>> {
     let [source, target] = [from, to].map(|one| SocketAddrV4::new(one.address(), 80));
     let [from, to] = [mac_of(from.netns(), "eth0")?, mac_of(to.netns(), "eth0")?];
     let mut whole = frames::datagram(to, from, source, target, &[0; 56]);
     let sum = u16::from_be_bytes(checksum(&whole[UDP + 2..]));
     whole[UDP + 8..UDP + 10].copy_from_slice(&(sum - PORT).to_be_bytes());
+    Ok(whole)
+}
 
+/// Returns its two fragments.
+fn fragments(from: &Container, to: &Container, id: u8) -> Result<Vec<Vec<u8>>> {
+    let whole = turning(from, to)?;
     let (headers, datagram) = whole.split_at(UDP);
     // The flag for more fragments, and then an offset of 32 bytes.
     let parts = datagram.chunks(32).zip([[0x20, 0], [0, 4]]);
@@ -342,9 +351,7 @@ spec:
         for client in [&pod, &earlier, &later] {
             let socket = client.netns().run(|| frames::open("eth0"))?;
             weft_tests::sys::enable_vnet_header(&socket)?;
-            // `struct virtio_net_hdr`: the checksum starts at the destination port.
-            let [low, high] = 36_u16.to_ne_bytes();
-            for (id, header) in [(1, [1, 0, 0, 0, 0, 0, low, high, 0, 0]), (2, [0; 10])] {
+            for (id, header) in [(1, FORGED), (2, HONEST)] {
                 for frame in fragments(client, &web, id)? {
                     let frame = [&header[..], &frame].concat();
                     send(socket.as_raw_fd(), &frame, MsgFlags::empty())?;
@@ -353,6 +360,65 @@ spec:
             ensure!(hears(&allowed), "honest fragments are lost");
             ensure!(!hears(&denied), "the denied port is reached");
         }
+        Ok(())
+    })
+}
+
+/// Linux 7.3 ignores the forged offset, so only the detour shows the guard there.
+#[test]
+fn an_offloaded_checksum_turns_no_whole_packet_past_an_egress_policy() -> Result<()> {
+    const ONLY_80: &str = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy,
+      metadata: {name: out}, spec: {podSelector: {matchExpressions: [{key: name, operator: NotIn,
+      values: [web]}]}, policyTypes: [Egress], egress: [{ports: [{port: 80, protocol: UDP}]}]}}";
+    const COUNT: u64 = 20;
+    scenario(|fabric| {
+        let mut hosts = fabric.hosts(2)?;
+        host::mesh(&mut hosts, &[])?;
+        host::wait_all_on(&hosts, "fastpath")?;
+        // Otherwise a veth leaves the checksum incomplete, which a NIC does not.
+        shell(&hosts[0], "ethtool -K eth0 tx off")?;
+        let web = attach(fabric, &hosts[1], "web")?;
+        let earlier = attach(fabric, &hosts[0], "earlier")?;
+        apply(fabric, &hosts[0], ONLY_80)?;
+        let later = attach(fabric, &hosts[0], "later")?;
+        let (allowed, denied) = (udp(&web, 80)?, udp(&web, PORT)?);
+        let mut pod = fabric.container("pod")?;
+        let attachment = Attachment::new("pod", pod.netns());
+        let added = runtime(fabric, &hosts[0])?.add(&network(&hosts[0], "1.0.0")?, &attachment)?;
+        pod.set_address(addresses(&added.result)?[0].0.to_string().parse()?);
+
+        let detoured = || {
+            let shown = shell(&hosts[0], "ip -j -s link show weft-fb")?;
+            let links: serde_json::Value = shown.parse()?;
+            let packets = links[0]["stats64"]["tx"]["packets"].as_u64();
+            packets.context("no counter")
+        };
+        for client in [&pod, &earlier, &later] {
+            let socket = client.netns().run(|| frames::open("eth0"))?;
+            weft_tests::sys::enable_vnet_header(&socket)?;
+            let frame = turning(client, &web)?;
+            let before = detoured()?;
+            deadline::until_true("an honest datagram arrives", SOON, || {
+                for header in (0..COUNT).map(|_| FORGED).chain([HONEST]) {
+                    let frame = [&header[..], &frame].concat();
+                    send(socket.as_raw_fd(), &frame, MsgFlags::empty())?;
+                }
+                Ok(hears(&allowed))
+            })?;
+            ensure!(!hears(&denied), "{} reaches the port", client.name());
+            ensure!(detoured()? >= before + COUNT, "{}", client.name());
+            while hears(&allowed) {}
+        }
+
+        let socket = udp(&earlier, 80)?;
+        let before = detoured()?;
+        for _ in 0..10 * COUNT {
+            socket.send_to(&[0], (web.address(), 80))?;
+        }
+        ensure!(
+            detoured()? < before + 5 * COUNT,
+            "UDP has lost its offloads"
+        );
         Ok(())
     })
 }

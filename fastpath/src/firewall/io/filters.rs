@@ -1,10 +1,13 @@
 //! Keeps our tc filters on the bridge and its ports: those of the [latch](crate::Latch), and those
-//! that complete the checksums of fragments.
+//! that complete checksums.
 //!
 //! **Fragments.** A sender with `CAP_NET_RAW` chooses where its offloaded checksum is written. The
 //! kernel writes it when it fragments a reassembled packet again, after the policies, so it could
 //! change a port. A container's fragments therefore take a detour through an `ifb` device without
 //! offloads, which completes them first.
+//!
+//! **Whole packets** get their checksum from a NIC, after the egress policies. So under one of
+//! those, all frames that come from no IP socket take the detour (`classifier`).
 //!
 //! **A port drops frames while the kernel adds a qdisc to it.** So a new port gets an empty one
 //! before it carries traffic, unless it is a pod's, and a first policy adds only filters.
@@ -22,10 +25,11 @@ use rtnetlink::{LinkMessageBuilder, LinkUnspec};
 use weft_nftables::{Connection, Session};
 use weft_problem::{Code, Problem};
 
+use super::classifier;
 use crate::error::Error;
 use crate::firewall::latch::{Latch, new_ports, programs};
 use crate::io::netlink::{Kernel, ask};
-use crate::io::tc::{self, Device, Hook, Qdisc};
+use crate::io::tc::{self, Device, Hook, Program, Qdisc};
 use crate::io::{removal, sys};
 use crate::link::desired::Desired;
 use crate::link::io::offload;
@@ -52,6 +56,8 @@ enum Role {
     /// The latch's filter for outgoing frames. Under policies, a container's port also drops
     /// link-local frames, and sends fragments to the interface with this index.
     Port(Option<u32>),
+    /// The same under an egress policy, for all frames from no IP socket.
+    Sender(u32),
 }
 
 /// Reads and writes the tc filters of one bridge.
@@ -140,7 +146,7 @@ impl Filters {
         let slots = self.slots(role);
         let mut observed = device.filters(FILTER_PRIORITY).await?;
         observed.retain(|one| slots.iter().any(|slot| slot.handle == one.handle));
-        let used = slots.into_iter().filter(|slot| !slot.program.is_empty());
+        let used = slots.into_iter().filter(|slot| !slot.is_empty());
         Ok(Tracked::from_iter(used.map(tc::Listed::from)).difference(observed))
     }
 
@@ -173,7 +179,10 @@ impl Filters {
 
     fn write_new_ports(&mut self) -> Result<(), Error> {
         let ports = self.waiting.keys();
-        let ports = Vec::from_iter(ports.filter(|name| self.index(name).is_some()));
+        let ports = ports.filter(|name| self.index(name).is_some());
+        let latch = self.latch.as_ref();
+        let is_sender = |name| latch.is_some_and(|latch| latch.senders.contains(name));
+        let ports = Vec::from_iter(ports.map(|name| (name, is_sender(name))));
         // A deleted port takes its chain with it.
         self.new_ports.forget();
         self.new_ports
@@ -184,10 +193,11 @@ impl Filters {
     /// Gives a container that has just been attached its qdisc, and the filters if its neighbours
     /// have them. A failure is left to the next comparison.
     pub async fn add_container(&mut self, host_veth: &str) {
-        if !self.covers_ports() {
+        let Some(latch) = self.latch.as_ref().filter(|latch| latch.covers_ports) else {
             return self.prepare(host_veth).await;
-        }
-        let result = self.add(host_veth, Role::Port(self.detour), None).await;
+        };
+        let role = self.container_role(latch, host_veth);
+        let result = self.add(host_veth, role, None).await;
         if result.is_err() {
             self.latch = None;
         }
@@ -266,9 +276,19 @@ impl Filters {
             wanted.extend(uplinks.map(|name| (name, Role::Port(None))));
             let containers = links.ports.keys().map(|port| self.bridge.host_veth(port));
             let containers = containers.chain(latch.others.iter().cloned());
-            wanted.extend(containers.map(|name| (name, Role::Port(self.detour))));
+            for name in containers {
+                let role = self.container_role(latch, &name);
+                wanted.insert(name, role);
+            }
         }
         wanted
+    }
+
+    fn container_role(&self, latch: &Latch, name: &str) -> Role {
+        match self.detour {
+            Some(detour) if latch.senders.contains(name) => Role::Sender(detour),
+            detour => Role::Port(detour),
+        }
     }
 
     /// Removes our filters from all but these interfaces, also those that an earlier run has added.
@@ -313,7 +333,7 @@ impl Filters {
 
     async fn write(&self, device: &Device<'_>, role: Role) -> Result<(), Error> {
         for filter in self.slots(role) {
-            if filter.program.is_empty() {
+            if filter.is_empty() {
                 device.remove(filter).await?;
             } else {
                 device.write(filter).await?;
@@ -331,11 +351,16 @@ impl Filters {
             Role::Bridge => (programs::LEAVING_BRIDGE, programs::ARRIVING, None),
             Role::Port(None) => (programs::LEAVING, none, None),
             Role::Port(detour) => (programs::LEAVING, programs::LINK_LOCAL, detour),
+            Role::Sender(detour) => (programs::LEAVING, programs::LINK_LOCAL, Some(detour)),
+        };
+        let program = match (role, classifier::loaded()) {
+            (Role::Sender(_), Some(classifier)) => Program::Extended(classifier),
+            _ => Program::Classic(redirect.map_or(none, |_| programs::FRAGMENTS)),
         };
         let arriving = self.filter(Hook::Ingress, arriving);
         let fragments = tc::Filter {
             handle: arriving.handle + 1,
-            program: redirect.map_or(none, |_| programs::FRAGMENTS),
+            program,
             redirect,
             ..arriving
         };
@@ -407,7 +432,7 @@ impl Filters {
             priority: FILTER_PRIORITY,
             // This tells our filters from those of another bridge's router.
             handle: route_marks_of(&self.bridge),
-            program,
+            program: Program::Classic(program),
             redirect: None,
         }
     }

@@ -1,4 +1,5 @@
 //! Sends the fragments of a new pod to the `ifb` device while its port may have no tc filters yet.
+//! Under an egress policy, it sends all its IP packets.
 //!
 //! ```text
 //! table netdev weftnew-<bridge> {
@@ -20,9 +21,10 @@ use crate::names::{BridgeName, table_name};
 
 const WHAT: &str = "checksums of new pods";
 
-/// Plans the table for these ports. `detour` is the index of the `ifb` device, if there is one.
+/// Plans the table for these ports, each with whether it is under an egress policy. `detour` is the
+/// index of the `ifb` device, if there is one.
 pub(crate) fn plan(
-    ports: &[&String],
+    ports: &[(&String, bool)],
     detour: Option<u32>,
     found: Option<&Table>,
 ) -> Vec<TableChange> {
@@ -30,7 +32,7 @@ pub(crate) fn plan(
         return Table::plan_removal(found, WHAT);
     };
     let mut table = Table::default();
-    for port in ports {
+    for &(port, is_sender) in ports {
         let base = Base {
             kind: "filter".to_owned(),
             hook: libc::NF_NETDEV_INGRESS.cast_unsigned(),
@@ -40,14 +42,18 @@ pub(crate) fn plan(
         };
         let chain = Chain {
             base: Some(base),
-            rules: rules(detour),
+            rules: rules(detour, is_sender),
         };
         table.add_chain(port.as_str(), chain);
     }
     Table::plan_parts(Some(&table), found, WHAT, "for fragments")
 }
 
-fn rules(detour: u32) -> Vec<Rule> {
+fn rules(detour: u32, is_sender: bool) -> Vec<Rule> {
+    if is_sender {
+        let all = |version| Rule::new("any").meta_protocol(version).fwd_to(detour);
+        return [IPV4, IPV6].map(all).into();
+    }
     let mut rules = vec![
         Rule::new("whole")
             .meta_protocol(IPV4)

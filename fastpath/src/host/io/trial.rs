@@ -19,7 +19,7 @@ use rtnetlink::{LinkMessageBuilder, LinkUnspec};
 use crate::error::Error;
 use crate::host::support::Trial;
 use crate::io::netlink::{Kernel, ask};
-use crate::io::tc::{Device, Filter, Hook};
+use crate::io::tc::{Device, Filter, Hook, Program};
 
 const OPERATION: &str = "test kernel support for";
 const INVALID_NAME: &str = ".";
@@ -88,7 +88,7 @@ async fn add_filter() -> Result<(), Error> {
         hook: Hook::Ingress,
         priority: 1,
         handle: 1,
-        program: &[],
+        program: Program::Classic(&[]),
         redirect: None,
     };
     loopback.write(empty).await
