@@ -105,7 +105,7 @@ pub use host::routes::Overlap;
 pub use host::support::{KERNEL_OPTIONS, KernelOption, Support};
 pub use io::Teardown;
 pub use io::release::Release;
-pub use io::routes::{interface_towards, takes_default_route};
+pub use io::routes::{interface_towards, source_by_default_route};
 pub use kernel::{
     AddressChange, AddressMonitor, Converged, Fastpath, KernelNotification, Monitor, attach,
 };

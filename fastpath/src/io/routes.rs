@@ -17,6 +17,7 @@ use super::batch::Skim;
 use super::netlink::{Kernel, all, ask, first};
 use super::{batch, sys};
 use crate::error::Error;
+use crate::pipeline::MARK_UNDERLAY;
 
 /// The metric that the kernel gives to connected IPv6 routes.
 const IPV6_METRIC: u32 = 256;
@@ -62,16 +63,25 @@ pub(crate) async fn device_towards(
 /// there is no route. It does not block.
 pub fn interface_towards(destination: IpAddr, source: IpAddr) -> Option<String> {
     let socket = netlink_sys::Socket::new(NETLINK_ROUTE).ok()?;
-    let route = route_towards(&socket, destination, source, RouteFlags::empty())?;
+    let route = route_towards(&socket, destination, source, 0, RouteFlags::empty())?;
     sys::name(socket.as_fd(), interface(&route)?).ok()
 }
 
-/// Whether packets from `source` take a default route. It does not block.
-pub fn takes_default_route(destination: IpAddr, source: IpAddr) -> bool {
-    let socket = netlink_sys::Socket::new(NETLINK_ROUTE).ok();
-    socket
-        .and_then(|socket| route_towards(&socket, destination, source, RouteFlags::FibMatch))
-        .is_some_and(|route| route.header.destination_prefix_length == 0)
+/// Returns the source of the mesh's packets if they take a default route, as they may even to a
+/// routed subnet. `source` may be unspecified. It does not block.
+pub fn source_by_default_route(destination: IpAddr, mut source: IpAddr) -> Option<IpAddr> {
+    let socket = netlink_sys::Socket::new(NETLINK_ROUTE).ok()?;
+    let ask = |source, flags| route_towards(&socket, destination, source, MARK_UNDERLAY, flags);
+    if source.is_unspecified() {
+        let attributes = ask(source, RouteFlags::empty())?.attributes;
+        source = attributes.iter().find_map(|attribute| match attribute {
+            RouteAttribute::PrefSource(RouteAddress::Inet(own)) => Some(IpAddr::V4(*own)),
+            RouteAttribute::PrefSource(RouteAddress::Inet6(own)) => Some(IpAddr::V6(*own)),
+            _ => None,
+        })?;
+    }
+    let route = ask(source, RouteFlags::FibMatch)?;
+    (route.header.destination_prefix_length == 0).then_some(source)
 }
 
 /// Asks for a route without waiting, because the kernel answers within `send`.
@@ -79,6 +89,7 @@ fn route_towards(
     socket: &netlink_sys::Socket,
     destination: IpAddr,
     source: IpAddr,
+    mark: u32,
     flags: RouteFlags,
 ) -> Option<RouteMessage> {
     let bits = IpNet::from(destination).prefix_len();
@@ -92,6 +103,7 @@ fn route_towards(
 
     let mut query = query.build();
     query.header.flags = flags;
+    query.attributes.push(RouteAttribute::Mark(mark));
 
     socket.set_nonblocking(true).ok()?;
     batch::send(socket, (RouteNetlinkMessage::GetRoute(query), 0), 1).ok()?;

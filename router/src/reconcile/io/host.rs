@@ -121,9 +121,8 @@ pub fn address_towards(peer: IpAddr, listen: IpAddr) -> Option<IpAddr> {
 #[must_use]
 pub fn leaks_to_provider(peer: IpAddr, listen: IpAddr) -> bool {
     is_private(peer)
-        && address_towards(peer, listen).is_some_and(|source| {
-            !is_private(source) && weft_fastpath::takes_default_route(peer, source)
-        })
+        && weft_fastpath::source_by_default_route(peer, listen)
+            .is_some_and(|source| !is_private(source))
 }
 
 /// Returns the gateway of the default route for IPv4.
