@@ -218,6 +218,15 @@ impl Docker {
         self.plugin.kill();
     }
 
+    /// Stops the plugin with SIGTERM, as systemd does.
+    ///
+    /// # Errors
+    /// When it does not end.
+    pub fn stop_plugin(&mut self) -> Result<()> {
+        self.plugin.signal(Signal::SIGTERM)?;
+        self.plugin.wait(Duration::from_secs(30)).map(drop)
+    }
+
     /// Kills the plugin with SIGKILL and starts it again.
     ///
     /// # Errors

@@ -103,6 +103,6 @@ async fn serve(args: Args) -> Result<()> {
         _ = terminated.recv() => Ok(()),
         _ = interrupted.recv() => Ok(()),
     };
-    host.resolvers.retain(|_| false);
+    host.resolvers.stop();
     result
 }

@@ -134,6 +134,15 @@ impl Resolvers {
 
     /// Ends the stubs that have no endpoint left which `is_connected`.
     pub(crate) fn retain(&self, is_connected: impl Fn(&str) -> bool) {
+        self.end_unless(is_connected, Running::end);
+    }
+
+    /// Ends all stubs, because the plugin stops.
+    pub(crate) fn stop(&self) {
+        self.end_unless(|_| false, Running::suspend);
+    }
+
+    fn end_unless(&self, is_connected: impl Fn(&str) -> bool, end: fn(Running)) {
         let mut ended = Vec::new();
         lock(&self.stubs).retain(|_, slot| {
             // A slot that another thread has is being set up.
@@ -153,7 +162,7 @@ impl Resolvers {
         let next = || lock(&ended).pop();
         thread::scope(|scope| {
             for _ in 0..threads {
-                scope.spawn(|| std::iter::from_fn(next).for_each(Running::end));
+                scope.spawn(|| std::iter::from_fn(next).for_each(end));
             }
         });
     }
@@ -166,6 +175,17 @@ pub(super) fn release() -> Result<()> {
 }
 
 impl Running {
+    /// Ends it, but first lets the container's queries wait for the plugin's next run.
+    fn suspend(self) {
+        let entered = setns(&*self.netns, CloneFlags::CLONE_NEWNET);
+        let held = entered.map_err(Into::into);
+        if let Err(error) = held.and_then(|()| tables::hold_queries()) {
+            let error = format!("{error:#}");
+            tracing::debug!(error, "cannot hold a container's queries");
+        }
+        self.end();
+    }
+
     /// Gives the container Docker's resolver back. Moves this thread into its namespace.
     fn end(self) {
         let entered = setns(&*self.netns, CloneFlags::CLONE_NEWNET);

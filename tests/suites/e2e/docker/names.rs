@@ -120,6 +120,12 @@ fn containers_resolve_with_any_options_behind_a_firewall_and_through_restarts() 
         }
         // The container's own server can have the port.
         plain.run(|| Ok(UdpSocket::bind("0.0.0.0:53")?))?;
+        // Each query has a new port, so some have that of one which the stub has forwarded.
+        for (name, expected) in [("example.org", BY_HOST), ("remote", remote)] {
+            for _ in 0..600 {
+                ensure!(ask_docker(&plain, name)? == [expected], "{name}");
+            }
+        }
         ensure!(of_host.heard("remote") + of_lan.heard("remote") == 0);
 
         // A query waits for a router that restarts.
@@ -140,6 +146,17 @@ fn containers_resolve_with_any_options_behind_a_firewall_and_through_restarts() 
         socket.set_read_timeout(Some(SOON / 5))?;
         let follows = || ends_with(&socket, "remote", remote);
         deadline::until_true("the socket resolves", SERVICES, follows)?;
+
+        // A plugin that stops may be restarting, so a query gets no wrong answer, and is repeated.
+        let stopped = deadline::now();
+        here.stop_plugin()?;
+        let answer = ends_with(&socket, "remote", remote);
+        ensure!(answer.is_err() || stopped.elapsed() >= WAIT, "{answer:?}");
+        let is_dockers = || ends_with(&socket, "plain", neighbour);
+        deadline::until_true("Docker answers", SOON, is_dockers)?;
+        here.restart_plugin()?;
+        deadline::until_true("the socket resolves again", SERVICES, follows)?;
+
         here.kill_plugin();
         wait_answer(&mixed, "plain", neighbour)?;
         wait_answer(&plain, "example.org", BY_HOST)?;

@@ -16,7 +16,7 @@ use crate::io::docker::Docker;
 
 /// How long a lookup waits for a router that restarts, or for the names of its own container. The
 /// C library waits five seconds for a response.
-const WAIT: Duration = Duration::from_secs(2);
+pub(super) const WAIT: Duration = Duration::from_secs(2);
 /// How long the attempt after that wait may take.
 const LAST_ATTEMPT: Duration = Duration::from_millis(500);
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);

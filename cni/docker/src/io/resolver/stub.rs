@@ -23,7 +23,7 @@ use tokio::time::{sleep, timeout};
 use weft_api::DNS_ADDRESS;
 
 use super::router::Router;
-use super::tables::{DNS_PORT, RESOLVER};
+use super::tables::{DNS_PORT, RESOLVER, STUB_SOURCE};
 use crate::dns::{Next, Resolver, failure, is_query};
 
 /// The most queries of a container that are pending over UDP, as in Docker's resolver. Beyond that,
@@ -177,12 +177,12 @@ impl Stub {
 
     async fn forward(&self, query: &[u8], server: SocketAddr, by_tcp: bool) -> io::Result<Vec<u8>> {
         if by_tcp {
-            let socket = TcpSocket::from_std_stream(self.open(SockType::Stream)?.into());
+            let socket = TcpSocket::from_std_stream(self.open(SockType::Stream, server)?.into());
             let mut stream = socket.connect(server).await?;
             write(&mut stream, query).await?;
             return read(&mut stream).await;
         }
-        let socket = UdpSocket::from_std(self.open(SockType::Datagram)?.into())?;
+        let socket = UdpSocket::from_std(self.open(SockType::Datagram, server)?.into())?;
         socket.connect(server).await?;
         socket.send(query).await?;
         let mut response = Vec::with_capacity(u16::MAX.into());
@@ -190,13 +190,17 @@ impl Stub {
         Ok(response)
     }
 
-    /// Opens a socket in the container's namespace.
-    fn open(&self, kind: SockType) -> io::Result<OwnedFd> {
+    /// Opens a socket for `server` in the container's namespace.
+    fn open(&self, kind: SockType, server: SocketAddr) -> io::Result<OwnedFd> {
         setns(&*self.netns, CloneFlags::CLONE_NEWNET)?;
         let opened = open(kind);
         setns(&*self.home, CloneFlags::CLONE_NEWNET)?;
         let socket = opened?;
         setsockopt(&socket, sockopt::Mark, &self.mark)?;
+        if server.ip() == RESOLVER {
+            let source = SockaddrIn::from(SocketAddrV4::new(STUB_SOURCE, 0));
+            bind(socket.as_raw_fd(), &source)?;
+        }
         Ok(socket)
     }
 }

@@ -1,6 +1,7 @@
 //! The nftables tables for DNS in a container's network namespace.
 //!
 //! - `weftstub` sends the queries for Docker's resolver to the stub, while the plugin runs.
+//! - `wefthold` drops them for a moment after it has stopped, because it may be restarting.
 //! - `weftdns` keeps a restricted container from Docker's resolver, also without the plugin.
 //! - `weftservers` is empty, and says that the container has DNS servers of its own.
 
@@ -12,13 +13,18 @@ use ipnet::{IpNet, Ipv4Net};
 use weft_api::DNS_ADDRESS;
 use weft_nftables::protocol::{TCP, UDP};
 use weft_nftables::{
-    Chain, Connection, Conntrack, Family, Flow, Hook, Rule, RuleBuilder, Session, Table, TableId,
-    status,
+    Chain, Connection, Conntrack, Element, Family, Flow, Hook, IpVersion, Key, Rule, RuleBuilder,
+    Session, Set, Table, TableId, status,
 };
+
+use super::router::WAIT;
 
 const WHAT: &str = "redirection of DNS queries";
 /// The address of Docker's resolver in every container.
 pub(super) const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
+/// The source of the stub's queries to it. With a client's source, they would leave conntrack
+/// entries by which a later client with the same port passes the stub by.
+pub(super) const STUB_SOURCE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 12);
 pub(super) const DNS_PORT: u16 = 53;
 const LOOPBACK: IpNet = IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8));
 /// A query that goes to the router has a loopback source until it is masqueraded.
@@ -61,6 +67,26 @@ impl Redirection {
         forget_clients();
         Ok(())
     }
+}
+
+/// Drops the queries that no stub takes, for [`WAIT`], in the namespace of this thread. Docker's
+/// resolver would deny the names of other hosts, whereas a retry finds the plugin's next run.
+pub(super) fn hold_queries() -> Result<()> {
+    const HELD: &str = "held";
+    let mut held = Set::dynamic(Key::Ipv4, WAIT.as_secs(), 1);
+    held.elements.insert(Element::Address(RESOLVER.into()));
+    let output = [UDP, TCP].map(|protocol| {
+        let from_client = query(protocol).ip_saddr_not(STUB_SOURCE);
+        from_client.ip_daddr_in(IpVersion::V4, HELD).drop()
+    });
+    let mut table = Table::default();
+    table.add_set(HELD, held);
+    table.add_chain("output", Hook::Output.nat(DNAT, output.into()));
+
+    let mut connection = Connection::open(id("wefthold"));
+    connection.remove()?;
+    connection.converge(|found| Table::plan(Some(&table), found, WHAT, "for a restart"))?;
+    Ok(())
 }
 
 /// The tables that outlast the plugin, in the namespace of this thread.
