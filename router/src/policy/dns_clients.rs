@@ -41,11 +41,12 @@ impl DnsClients {
 
         let client = |attachment: &Attachment| {
             let pod = attachment.pod_name();
-            // Until Docker describes a container, it counts as being on an `--internal` network,
-            // whose queries are not forwarded, unless it has a port on `docker_gwbridge`.
+            // Until the plugin names a container's network, it counts as being on an `--internal`
+            // one, whose queries are not forwarded, unless it has a port on `docker_gwbridge`.
             let has_gateway = containers.gateway_check(attachment, others).is_some();
+            let is_unknown = attachment.registration.network.is_none();
             Client {
-                is_internal: if attachment.awaits_docker() {
+                is_internal: if attachment.awaits_docker() && is_unknown {
                     !has_gateway
                 } else {
                     attachment.registration.is_internal

@@ -2,6 +2,7 @@
 //! names to Docker's resolver. No verdict waits for anything, so one connection serves all
 //! containers in order.
 
+use std::cmp::Reverse;
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -41,8 +42,13 @@ async fn serve_connection(stream: UnixStream, shared: Arc<Shared>) -> io::Result
 }
 
 fn judge(shared: &Shared, question: &DnsQuestion<'_>) -> DnsVerdict {
-    let mut addresses = question.addresses.iter().copied().map(IpAddr::V4);
-    let Some(sender) = addresses.find(|address| shared.clients().get(*address).is_some()) else {
+    // Until Docker has described a container, only the endpoint that joined last has all networks.
+    let addresses = question.addresses.iter().copied().map(IpAddr::V4);
+    let known = addresses.filter_map(|address| {
+        let networks = shared.clients().get(address)?.networks.len();
+        Some((address, networks))
+    });
+    let Some((sender, _)) = known.min_by_key(|(_, networks)| Reverse(*networks)) else {
         // The container has left its last Weft network.
         return DnsVerdict::Foreign;
     };
