@@ -22,7 +22,7 @@ use rtnetlink::{Handle, RouteMessageBuilder, RuleMessageBuilder};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
 use weft_api::{Request, Response};
-use weft_nftables::{Connection, Family, Table, TableId};
+use weft_nftables::{Connection, Conntrack, Family, Flow, Table, TableId};
 
 use super::heartbeat::Findings;
 use super::host::Host;
@@ -176,7 +176,15 @@ fn converge(desired: &Desired) -> Result<bool> {
             what: WHAT,
         });
         let table = desired.replies(&found);
-        connection.converge(|known| Table::plan(table.as_ref(), known, WHAT, "for servers"))?;
+        let changes =
+            connection.converge(|known| Table::plan(table.as_ref(), known, WHAT, "for servers"))?;
+        if !changes.is_empty() {
+            // A steady sender would keep the entry of a datagram that has come before the table.
+            let is_early = |flow: &Flow| desired.is_untranslated(flow, &found);
+            if let Err(error) = Conntrack::open().and_then(|entries| entries.delete(is_early)) {
+                tracing::debug!(%error, "cannot delete the conntrack entries of published ports");
+            }
+        }
         Ok(desired.is_ready(&found))
     })
 }

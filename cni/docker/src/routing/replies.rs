@@ -13,7 +13,7 @@
 use std::net::IpAddr;
 
 use weft_nftables::protocol::{TCP, UDP};
-use weft_nftables::{Hook, Rule, Set, Table, status};
+use weft_nftables::{Flow, Hook, Rule, Set, Table, status};
 
 use super::{Desired, Observed};
 
@@ -25,6 +25,14 @@ const SNAT: i32 = 110;
 pub(crate) type Port = (u16, u8);
 
 impl Desired {
+    /// Whether a UDP flow has reached a published port without the translation of the table.
+    pub(crate) fn is_untranslated(&self, flow: &Flow, found: &Observed) -> bool {
+        let to = flow.destination;
+        let is_published = self.connections.ports.contains(&(to.port(), UDP));
+        let by_gateway = found.addresses.get(&to.ip()).copied() == found.default_route;
+        flow.protocol == UDP && flow.server == to && is_published && by_gateway
+    }
+
     /// Returns the table; `None` unless the default route leaves by an interface of another driver.
     pub(crate) fn replies(&self, found: &Observed) -> Option<Table> {
         let ifindex = found.default_route?;
