@@ -145,6 +145,11 @@ impl InterfaceDiscovery {
             is_bridge_of_runtime(name) && found.bridges.values().all(|used| !used.contains(*name))
         });
         found.plain_bridges = plain.cloned().collect();
+        if let Some(networks) = &networks {
+            let bridges = found.plain_bridges.iter();
+            let own = bridges.flat_map(|bridge| subnets(&host, networks, bridge));
+            found.plain_networks = own.map(|own| own.trunc()).collect();
+        }
         self.sole.has_looked_inside = inside;
         Ok(found)
     }

@@ -36,6 +36,8 @@ pub struct SecondaryInterfaces {
     pub ingress: BTreeSet<String>,
     /// The bridges of Docker's and Podman's own networks that have none of our containers.
     pub plain_bridges: BTreeSet<String>,
+    /// The networks of those bridges, if the host's addresses were read.
+    pub plain_networks: BTreeSet<IpNet>,
     /// Docker's gateway bridge.
     pub gateway_bridge: GatewayBridge,
     /// The host's addresses, except VIPs and those of loopback, IPv6 link-local and Kubernetes

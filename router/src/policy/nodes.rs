@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
+use serde_json::{Value, json};
 use weft_gossip::PeerName;
 use weft_policy::{Kind, Object, Pod};
 
@@ -75,6 +76,24 @@ impl Nodes {
         own.into_iter()
             .chain(self.others.values().cloned())
             .collect()
+    }
+}
+
+/// Lets each rule that denies all hosts also deny the containers outside Weft on this one. Policies
+/// see their ports after DNAT, so no longer at the host's address.
+pub(super) fn deny_published_ports(policies: &mut [Object], workloads: &Workloads<'_>) {
+    let networks = &workloads.others.plain_networks;
+    let is_all_hosts = |peer: &Value| peer["nodes"] == json!({});
+    let concerned = policies.iter_mut();
+    for policy in concerned.filter(|policy| !networks.is_empty() && has_nodes(policy)) {
+        for rule in policy.spec["egress"].as_array_mut().into_iter().flatten() {
+            if rule["action"] == "Deny"
+                && let Some(peers) = rule.get_mut("to").and_then(Value::as_array_mut)
+                && peers.iter().any(is_all_hosts)
+            {
+                peers.push(json!({"networks": networks}));
+            }
+        }
     }
 }
 

@@ -3,6 +3,7 @@
 use weft_fastpath::BridgeName;
 use weft_policy::{Objects, Pod};
 
+use super::nodes::deny_published_ports;
 use super::{PolicyEngine, Workloads, applied};
 use crate::containers::index::Listed;
 
@@ -38,10 +39,11 @@ impl PolicyEngine {
             .iter()
             .map(applied::pod)
             .chain(workloads.names.elsewhere().map(remote));
-        let objects = Objects {
+        let mut objects = Objects {
             nodes: self.applied.nodes.all(workloads),
             ..Objects::of_containers(pods.collect(), self.applied.enforced())
         };
+        deny_published_ports(&mut objects.policies, workloads);
         let policies = objects.resolve();
         // No container has an endpoint of Kubernetes, so the local ones begin at index 0.
         let no_pods = vec![None; workloads.here.len()];

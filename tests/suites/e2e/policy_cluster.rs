@@ -521,6 +521,29 @@ fn an_export_changes_nothing_in_its_cluster_and_restores_the_policies_in_a_new_o
     })
 }
 
+/// A further address of a host, whose ports lead to a container outside Weft.
+const PUBLISHED: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 199);
+
+/// Forwards [`PUBLISHED`] as Docker 28 does, also for the containers on other bridges.
+fn publish_plain_container(fabric: &Fabric, host: &Host) -> Result<(Container, Echo)> {
+    let plain = fabric.container("plain")?;
+    let inside = plain.netns().name();
+    let script = format!(
+        "ip link add docker0 up type bridge
+         ip address add 172.17.0.1/16 dev docker0
+         ip link add vethplain up master docker0 type veth peer name eth0 netns {inside}
+         ip -n {inside} link set eth0 up
+         ip -n {inside} address add 172.17.0.2/16 dev eth0
+         ip -n {inside} route add default via 172.17.0.1
+         ip address add {PUBLISHED}/24 dev eth0
+         sysctl -w net.ipv4.ip_forward=1
+         iptables -t nat -A PREROUTING -d {PUBLISHED} -j DNAT --to-destination 172.17.0.2"
+    );
+    super::policy_gaps::shell(host, &script)?;
+    let echo = Echo::start(plain.netns())?;
+    Ok((plain, echo))
+}
+
 #[test]
 fn the_example_fence_keeps_a_later_project_from_every_address_of_every_host() -> Result<()> {
     scenario(|fabric| {
@@ -557,7 +580,11 @@ fn the_example_fence_keeps_a_later_project_from_every_address_of_every_host() ->
             deadline::until_true(&what, SOON, holds).map(drop)
         };
         wait(&backup, hosts[0].address(), true)?;
+        let _plain = publish_plain_container(fabric, &hosts[0])?;
+        let earlier = attach("earlier", &hosts[0])?;
+        wait(&earlier, PUBLISHED, true)?;
         apply(fabric, &hosts[0], &fence)?;
+        wait(&earlier, PUBLISHED, false)?;
         wait_policies(&hosts[1], &["cluster:nas", "cluster:fence"])?;
 
         let later = attach("later", &hosts[0])?;
