@@ -7,7 +7,6 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::ops::RangeInclusive;
 
 use weft_fastpath::{Member, VIP_EXEMPTION};
 use weft_policy::{
@@ -36,10 +35,24 @@ pub(crate) struct Exemption {
     pub(crate) containers: BTreeSet<IpAddr>,
     /// The IP protocol number.
     pub(crate) protocol: u8,
-    pub(crate) ports: RangeInclusive<u16>,
+    /// The first and the last port of each range.
+    pub(crate) ports: BTreeSet<(u16, u16)>,
 }
 
 impl Exemptions {
+    /// Adds an exemption. Those that differ only in their ports become one, and so one rule.
+    pub(crate) fn trust(&mut self, new: Exemption) {
+        let is_like = |one: &&mut Exemption| {
+            one.protocol == new.protocol
+                && one.containers == new.containers
+                && one.hosts == new.hosts
+        };
+        match self.trusted.iter_mut().find(is_like) {
+            Some(known) => known.ports.extend(new.ports),
+            None => self.trusted.push(new),
+        }
+    }
+
     /// Returns the remote backends whose ingress policies this host evaluates.
     pub(super) fn backends(
         &self,
@@ -112,18 +125,19 @@ impl Exemption {
             net: (*host).into(),
             except: Vec::new(),
         });
+        let ports = self.ports.iter().map(|&(first, last)| Ports {
+            protocol,
+            first,
+            last,
+            at,
+        });
         let rule = Rule {
             action: Action::Accept,
             peers: Some(Peers {
                 groups: BTreeSet::new(),
                 blocks: blocks.collect(),
             }),
-            ports: Some(vec![Ports {
-                protocol,
-                first: *self.ports.start(),
-                last: *self.ports.end(),
-                at,
-            }]),
+            ports: Some(ports.collect()),
         };
         let policy = Policy {
             name: name.clone(),

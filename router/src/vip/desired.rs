@@ -594,11 +594,11 @@ impl VipController {
                 let first = |one: &&Attachment| {
                     of_version(address, context.containers.all_addresses(one)).next()
                 };
-                exemptions.trusted.push(Exemption {
+                exemptions.trust(Exemption {
                     hosts,
                     containers: here.iter().filter_map(first).collect(),
                     protocol: ports.protocol as u8,
-                    ports: to.port..=ports.last_of(to).unwrap_or(to.port),
+                    ports: [(to.port, ports.last_of(to).unwrap_or(to.port))].into(),
                 });
             }
         }
