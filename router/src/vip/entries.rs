@@ -94,7 +94,8 @@ pub struct HostEgressUsers {
     pub addresses: BTreeSet<IpAddr>,
     /// Those of them whose replies to any client return through that host.
     pub returning: BTreeSet<IpAddr>,
-    /// The networks of the containers' other interfaces, for whose clients that does not hold.
+    /// The clients for which that does not hold: the containers' host, and the networks of their
+    /// other interfaces.
     pub networks: BTreeSet<IpNet>,
 }
 

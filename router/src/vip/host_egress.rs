@@ -35,8 +35,10 @@ impl VipController {
     ) {
         let mut entries = BTreeMap::new();
         for (nickname, users) in self.config.host_egress_users(containers) {
+            // A reply to one of this host's own addresses would end here.
+            let own = others.host_addresses.iter().map(|own| own.addr().into());
             let mut entry = HostEgressUsers {
-                networks: bridge_networks(others),
+                networks: own.chain(bridge_networks(others)).collect(),
                 ..HostEgressUsers::default()
             };
             for user in users {
