@@ -2,10 +2,11 @@
 //! virtual IPs (VIPs) in the hosts' LAN.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use weft_api::Status;
-use weft_gossip::ClusterEntry;
+use weft_gossip::{ClusterEntry, is_private};
 
 use super::args::{Egress, Publish};
 use super::table::Table;
@@ -51,10 +52,11 @@ pub(super) fn publish(context: &mut Context<'_>, arguments: Publish) -> Result<E
 
     // Read before the change, after which a removed port looks like one that was never published.
     let before = status::get(context)?;
-    let ports = Ports {
-        at: resolve(ports.at, &before)?,
-        ..ports
-    };
+    let at = resolve(ports.at.clone(), &before)?;
+    if let (Place::Vip(address), Place::Host(host), Some(_)) = (&ports.at, &at, &to) {
+        check_is_not_widened(*address, host, &before)?;
+    }
+    let ports = Ports { at, ..ports };
     let shown = ports.to_string();
     let is_this_port = |line: &weft_api::Published| line.ports() == shown;
     let is_unknown = to.is_none() && !before.published.iter().any(is_this_port);
@@ -111,6 +113,21 @@ fn resolve(place: Place, status: &Status) -> Result<Place, CliError> {
     }
 }
 
+/// Refuses a private address of a host that has a public one too, where its ports would also open.
+fn check_is_not_widened(address: IpAddr, host: &str, status: &Status) -> Result<(), CliError> {
+    let peers = status.peers.iter().map(|peer| &peer.underlay_addresses);
+    let hosts = peers.chain([&status.peer.underlay_addresses]);
+    let mut all = hosts.filter(|own| own.contains(&address)).flatten();
+    match all.find(|own| is_private(address) && !is_private(**own)) {
+        Some(public) => Err(anyhow::anyhow!(
+            "{address} is an address of {host}, which would also open the port at {public}; \
+             specify {host} if you want that, or else an unused LAN address"
+        )
+        .into()),
+        None => Ok(()),
+    }
+}
+
 pub(super) fn egress(context: &mut Context<'_>, arguments: Egress) -> Result<ExitCode, CliError> {
     let Some(FullName(name)) = arguments.name else {
         let status = status::get(context)?;
@@ -131,7 +148,14 @@ pub(super) fn egress(context: &mut Context<'_>, arguments: Egress) -> Result<Exi
 
     // A name has either a host, or one VIP for each IP version. A tombstone for the host is written
     // only if there is one, because an older router does not know its kind.
-    let has_host = own.iter().any(|line| line.fixed_host.is_some());
+    let host = own.iter().find_map(|line| line.fixed_host.as_ref());
+    if let (Some(Place::Host(named)), Some(host), true) = (&given, host, arguments.remove)
+        && named != host
+    {
+        let text = format!("{name} leaves through {host}, not {named}; specify {host}, or no host");
+        return Err(anyhow::anyhow!(text).into());
+    }
+    let has_host = host.is_some();
     let of_host = |host: Option<entries::HostEgress>| ClusterEntry::new(&name, host.as_ref());
     let of_vip = |is_ipv6: bool, vip: Option<entries::Egress>| {
         ClusterEntry::new(&(name.clone(), is_ipv6), vip.as_ref())
