@@ -13,6 +13,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use anyhow::{Context as _, Result, ensure};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
+use weft_tests::dns::addresses;
 use weft_tests::docker::InstalledDocker;
 use weft_tests::policies::file::apply;
 use weft_tests::problems::{Code, wait_ended, wait_problem};
@@ -37,6 +38,10 @@ const ADMIT: &str = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, met
 const DENY: &str = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: web},
   spec: {podSelector: {}, ingress: [{from: [{ipBlock: {cidr: 10.0.0.0/8}},
     {ipBlock: {cidr: 'fd00::/8'}}]}]}}";
+/// Keeps all containers from the office's LAN.
+const FENCE: &str = "{apiVersion: policy.networking.k8s.io/v1alpha2, kind: ClusterNetworkPolicy,
+  metadata: {name: fence}, spec: {tier: Admin, priority: 1, subject: {namespaces: {}},
+  egress: [{action: Deny, to: [{networks: [10.99.2.0/24, '2001:db8:2::/64']}]}]}}";
 const TCP: [&str; 2] = ["vps:443", "web:8443"];
 /// The range changes its numbers, and has the server's port in its middle.
 const UDP: [&str; 2] = ["vps:5000-5005/udp", "web:8440"];
@@ -63,6 +68,8 @@ impl Company {
         };
         add(&internet, VISITOR, "eth1")?;
         add(&internet, NAS, "eth2")?;
+        let forwarding = "sysctl -w net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1";
+        crate::policy_gaps::shell(&internet, forwarding)?;
         hosts[0].netns().ip("-4 addr flush dev eth1")?;
         add(&hosts[0], PUBLIC, "eth1")?;
         for (at, host) in hosts.iter_mut().enumerate() {
@@ -129,6 +136,8 @@ struct Model {
     has_tcp: bool,
     has_udp: bool,
     has_egress: bool,
+    has_name: bool,
+    has_fence: bool,
     /// The policy; empty for none.
     policy: &'static str,
 }
@@ -172,19 +181,46 @@ impl Model {
                 })
             };
             seen_as(VISITOR[version], &source[version])?;
-            if self.backend_host > 0 {
+            if self.has_fence {
+                let nas = socket(NAS[version], PORT)?;
+                let is_closed = || Ok(visit(web.netns(), nas)?.is_err());
+                deadline::until_true("the LAN is closed", SOON, is_closed)?;
+            } else if self.backend_host > 0 {
                 seen_as(NAS[version], &own[version])?;
+            }
+            if self.has_tcp && self.policy.is_empty() {
+                let own_host = company.hosts[self.backend_host].netns();
+                wait_greeting(own_host, tcp, |said| said.server == name)
+                    .context("from the backend's own host")?;
             }
             let sshd = socket(PUBLIC[version], PORT)?;
             wait_greeting(visitor, sshd, |said| said.server == "sshd")?;
         }
-        Ok(())
+        let nas = Vec::from_iter(self.has_name.then_some(NAS[0].parse::<Ipv4Addr>()?));
+        let resolves = || Ok(addresses(web.netns(), "nas.weft.internal")? == nas);
+        deadline::until_true("the machine's name", SOON, resolves).map(drop)
+    }
+
+    /// Takes the server away for a moment. Meanwhile nothing may leave by the office's address.
+    fn restart_server(&self, company: &mut Company, web: &Container) -> Result<()> {
+        let office = company.hosts[1].address().to_string();
+        let server = &mut company.hosts[0];
+        server.kill()?;
+        server.netns().ip("link set eth0 down")?;
+        if self.has_egress && self.backend_host > 0 {
+            for visitor in VISITOR {
+                ensure!(visit(web.netns(), socket(visitor, PORT)?)?.is_err());
+            }
+        }
+        server.netns().ip("link set eth0 up")?;
+        server.launch(&[WITH_IPV6[0], WITH_IPV6[1], &office])?;
+        server.wait_ready().map(drop)
     }
 }
 
 fn follow_seed(fabric: &Fabric, seed: u64) -> Result<()> {
     let mut random = StdRng::seed_from_u64(seed);
-    let company = Company::new(
+    let mut company = Company::new(
         fabric,
         seed.is_multiple_of(2).then_some("a secret of the test"),
     )?;
@@ -195,26 +231,36 @@ fn follow_seed(fabric: &Fabric, seed: u64) -> Result<()> {
     };
     let mut name = "first".to_owned();
     let mut web = company.start_web(fabric, 1, &name)?;
-    let toggle = |is_on: &mut bool, command: &str, [first, second]: [&str; 2]| {
-        *is_on = !*is_on;
-        let last = if *is_on { second } else { "--remove" };
-        company.weft(&format!("{command} {first} {last}"))
-    };
     for step in 0..12 {
-        // The first steps turn everything on.
+        let toggle = |is_on: &mut bool, command: &str, [first, second]: [&str; 2]| {
+            *is_on = !*is_on;
+            let last = if *is_on { second } else { "--remove" };
+            company.weft(&format!("{command} {first} {last}"))
+        };
+        // The first steps turn the ports and the egress on.
         let change = if step < 3 {
             step
         } else {
-            random.random_range(0..7)
+            random.random_range(0..10)
         };
         match change {
             0 => _ = toggle(&mut model.has_tcp, "publish", TCP)?,
             1 => _ = toggle(&mut model.has_udp, "publish", UDP)?,
             2 => _ = toggle(&mut model.has_egress, "egress", ["web", "vps"])?,
-            3 => {
-                model.policy = ["", ADMIT, DENY][random.random_range(0..3)];
-                apply(fabric, &company.hosts[1], model.policy)?;
+            3 | 5 => {
+                if change == 3 {
+                    model.policy = ["", ADMIT, DENY][random.random_range(0..3)];
+                } else {
+                    model.has_fence = !model.has_fence;
+                }
+                let fence = if model.has_fence { FENCE } else { "" };
+                company.weft("policy remove --all")?;
+                let policies = [model.policy, fence].into_iter();
+                let policies = Vec::from_iter(policies.filter(|one| !one.is_empty()));
+                apply(fabric, &company.hosts[1], &policies.join("\n---\n"))?;
             }
+            6 => _ = toggle(&mut model.has_name, "name", ["nas", NAS[0]])?,
+            7 => model.restart_server(&mut company, &web.0)?,
             4 => {
                 let host = &company.hosts[random.random_range(0..3)];
                 kernel::nft(host.netns(), "flush ruleset")?;
@@ -234,7 +280,7 @@ fn follow_seed(fabric: &Fabric, seed: u64) -> Result<()> {
 }
 
 #[test]
-fn ports_and_egress_of_a_host_follow_the_model_through_moves_policies_and_flushes() -> Result<()> {
+fn the_edge_follows_its_model_through_moves_policies_restarts_and_flushes() -> Result<()> {
     seeds(0..2).try_for_each(|seed| scenario(|fabric| follow_seed(fabric, seed)))
 }
 
@@ -251,7 +297,7 @@ fn nothing_leaves_while_the_server_is_dead_and_a_new_one_of_its_name_takes_over(
             has_tcp: true,
             has_udp: true,
             has_egress: true,
-            policy: "",
+            ..Model::default()
         };
         model.check(&company, &web, "web")?;
         // The provider would answer at this private address, and the office reaches it.
@@ -298,10 +344,13 @@ fn ports_that_cannot_be_published_are_refused_and_change_nothing() -> Result<()>
         })?;
         company.weft("publish vps:20-30 web:8443")?;
         company.weft("publish 10.99.2.50:8440-8445 web:8440")?;
+        company.weft("egress web vps")?;
         let before = company.weft("entries")?;
         for (line, code, reason) in [
             ("publish nobody:80 web:80", 1, "no host is called nobody"),
             ("egress web nobody", 1, "no host is called nobody"),
+            ("egress --remove web office1", 1, "leaves through vps"),
+            ("publish 10.99.0.1:5432 web:80", 1, "would also open"),
             ("publish vps:8443 web:80", 1, "a program uses port 8443"),
             (
                 "publish vps:99-200/udp web:80",
@@ -331,7 +380,6 @@ fn ports_that_cannot_be_published_are_refused_and_change_nothing() -> Result<()>
         }
         let server = company.hosts[0].netns();
         server.run(|| Ok(std::net::TcpStream::connect((Ipv4Addr::LOCALHOST, 25))?))?;
-        company.weft("egress web vps")?;
         let by_server = |said: &Greeting| said.client.to_string() == PUBLIC[0];
         wait_greeting(web.netns(), socket(VISITOR[0], PORT)?, by_server)?;
         let mut hosts = company.hosts.iter();
