@@ -164,6 +164,7 @@ fn for_each_document(
     let json = serde_json::Deserializer::from_str(text).into_iter();
     let objects = json.map(|object| object.map(RawValue::get));
     let yaml = objects
+        .take(DOCUMENT_LIMIT + 1)
         .collect::<Result<Vec<_>, _>>()
         .map(|objects| objects.join("\n---\n"));
     let options = serde_saphyr::options! {
