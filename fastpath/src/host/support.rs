@@ -1,6 +1,6 @@
 //! The kernel options that Weft needs, for `weft doctor` and `weft launch --check`.
 
-use weft_nftables::Family::{self, Bridge, Device, Inet};
+use weft_nftables::Family::{self, Bridge, Device, Inet, Ipv4};
 use weft_problem::{Code, Problem};
 
 use Trial::{Action, Expression, Filter, Link};
@@ -31,11 +31,12 @@ pub struct KernelOption {
 }
 
 const FASTPATH: Option<&str> = Some("fastpath");
+const REPLIES: Option<&str> = Some("some replies of Docker's containers");
 const CHECKSUMS: Option<&str> = Some("the guard against forged checksums");
 const NATIVE: Option<&str> = Some("native routing, and the guard against forged checksums");
 
 /// All options but `br_netfilter`, which cannot be tried: loading it changes the host's bridges.
-pub const KERNEL_OPTIONS: [KernelOption; 17] = [
+pub const KERNEL_OPTIONS: [KernelOption; 19] = [
     option("BRIDGE", "bridge", None, Link("bridge")),
     option("VETH", "veth", None, Link("veth")),
     option(
@@ -78,6 +79,18 @@ pub const KERNEL_OPTIONS: [KernelOption; 17] = [
         "nft_numgen",
         Some("VIPs with several backends"),
         Expression(Inet, "numgen"),
+    ),
+    option(
+        "NFT_SOCKET",
+        "nft_socket",
+        REPLIES,
+        Expression(Ipv4, "socket"),
+    ),
+    option(
+        "NFT_REJECT_IPV4",
+        "nft_reject_ipv4",
+        REPLIES,
+        Expression(Ipv4, "reject"),
     ),
     option("IFB", "ifb", CHECKSUMS, Link("ifb")),
     option("NET_ACT_MIRRED", "act_mirred", CHECKSUMS, Action("mirred")),

@@ -68,8 +68,7 @@ codes! {
     StateUnwritable = "state-unwritable" [unready],
 
     // The kernel and the host.
-    /// The kernel lacks a type of device. Without `bridge` or `veth` nothing works; without
-    /// `vxlan`, fastpath does not.
+    /// The kernel lacks an option that every host needs, or `vxlan`, which fastpath needs.
     ModuleMissing = "module-missing" [doctor],
     /// The bridge cannot be set up, so no container can be attached.
     BridgeFailed = "bridge-failed" [unready],
