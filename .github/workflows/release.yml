@@ -31,7 +31,7 @@ jobs:
         if: github.ref_type == 'tag'
         run: grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
       - run: git config --global --add safe.directory '*'
-      - run: rustup target add x86_64-unknown-linux-musl aarch64-unknown-linux-musl
+      - run: rustup target add x86_64-unknown-linux-musl aarch64-unknown-linux-{gnu,musl}
       - run: make audit
       - run: make test-release && cp target/dist/SHA256SUMS target/tested.sha256
       - run: make e2e-arm64 unit-arm64 reproducible
