@@ -207,10 +207,12 @@ impl Desired {
             || self.links().any(|link| found.ifindex(link).is_some())
     }
 
-    /// Whether Docker has added all interfaces, and the default route if there is to be one.
+    /// Whether all addresses are there, and the default route if there is to be one. Docker turns
+    /// IPv6 off in a new namespace, so a further interface may get that address again later.
     pub(crate) fn is_ready(&self, found: &Observed) -> bool {
         let mut networks = self.connections.endpoints.iter().map(|one| &one.network);
-        self.links().all(|link| found.ifindex(link).is_some())
+        let mut addresses = self.links().flat_map(|link| &link.addresses);
+        addresses.all(|own| found.addresses.contains_key(&own.addr()))
             && (found.default_route.is_some() || networks.all(|one| one.is_internal))
     }
 
