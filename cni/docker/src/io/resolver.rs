@@ -102,7 +102,10 @@ impl Resolvers {
                 stub.resolver.send_replace(Arc::new(resolver.clone()));
             }
             Some(_) => running.take().into_iter().for_each(Running::end),
-            None if desired.is_enabled => *running = Some(self.start(netns, resolver.clone())?),
+            None if desired.is_enabled => {
+                *running = Some(self.start(netns, resolver.clone())?);
+                tables.release_queries()?;
+            }
             None => {}
         }
         match resolver.is_restricted {
@@ -123,6 +126,7 @@ impl Resolvers {
             netns: Arc::clone(&netns),
             home: Arc::clone(&self.home),
             mark: redirection.mark,
+            idle: Mutex::default(),
         };
         Ok(Running {
             resolver,
@@ -179,7 +183,7 @@ impl Running {
     fn suspend(self) {
         let entered = setns(&*self.netns, CloneFlags::CLONE_NEWNET);
         let held = entered.map_err(Into::into);
-        if let Err(error) = held.and_then(|()| tables::hold_queries()) {
+        if let Err(error) = held.and_then(|()| Tables::open().hold_queries()) {
             let error = format!("{error:#}");
             tracing::debug!(error, "cannot hold a container's queries");
         }

@@ -1,6 +1,7 @@
 //! Every container resolves the names of Weft and those of Docker, whatever its options, and
 //! whichever part of Weft is away.
 
+use std::io::ErrorKind::WouldBlock;
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, TcpStream, UdpSocket};
 use std::process::Command;
@@ -120,7 +121,7 @@ fn containers_resolve_with_any_options_behind_a_firewall_and_through_restarts() 
         }
         // The container's own server can have the port.
         plain.run(|| Ok(UdpSocket::bind("0.0.0.0:53")?))?;
-        // Each query has a new port, so some have that of one which the stub has forwarded.
+        // Each has a new port, which must not meet a conntrack entry of the stub's own queries.
         for (name, expected) in [("example.org", BY_HOST), ("remote", remote)] {
             for _ in 0..600 {
                 ensure!(ask_docker(&plain, name)? == [expected], "{name}");
@@ -150,8 +151,12 @@ fn containers_resolve_with_any_options_behind_a_firewall_and_through_restarts() 
         // A plugin that stops may be restarting, so a query gets no wrong answer, and is repeated.
         let stopped = deadline::now();
         here.stop_plugin()?;
-        let answer = ends_with(&socket, "remote", remote);
-        ensure!(answer.is_err() || stopped.elapsed() >= WAIT, "{answer:?}");
+        socket.send_to(&query("remote"), STUB)?;
+        let answer = socket.recv(&mut [0; 512]);
+        let has_timed_out = answer
+            .as_ref()
+            .is_err_and(|error| error.kind() == WouldBlock);
+        ensure!(has_timed_out || stopped.elapsed() >= WAIT, "{answer:?}");
         let is_dockers = || ends_with(&socket, "plain", neighbour);
         deadline::until_true("Docker answers", SOON, is_dockers)?;
         here.restart_plugin()?;

@@ -19,9 +19,10 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use weft_api::DNS_ADDRESS;
 
+use super::lock;
 use super::router::Router;
 use super::tables::{DNS_PORT, RESOLVER, STUB_SOURCE};
 use crate::dns::{Next, Resolver, failure, is_query};
@@ -37,6 +38,8 @@ const MAX_QUERY_SIZE: usize = 4096;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(13);
 /// The read and write timeout of a TCP connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// For how long a socket is used again. Its conntrack entry leads nowhere once Docker has restarted.
+const REUSE: Duration = Duration::from_secs(1);
 /// The pause after a failure to accept, as for a lack of descriptors.
 const PAUSE: Duration = Duration::from_millis(100);
 
@@ -79,6 +82,8 @@ pub(super) struct Stub {
     pub(super) home: Arc<File>,
     /// The mark of the queries that the redirection leaves to Docker.
     pub(super) mark: u32,
+    /// The socket of the last UDP query that Docker has answered, and when that was.
+    pub(super) idle: std::sync::Mutex<Option<(UdpSocket, Instant)>>,
 }
 
 impl Stub {
@@ -182,11 +187,22 @@ impl Stub {
             write(&mut stream, query).await?;
             return read(&mut stream).await;
         }
-        let socket = UdpSocket::from_std(self.open(SockType::Datagram, server)?.into())?;
-        socket.connect(server).await?;
+        let is_docker = server.ip() == RESOLVER;
+        let idle = lock(&self.idle).take_if(|(_, since)| is_docker && since.elapsed() < REUSE);
+        let socket = match idle {
+            Some((socket, _)) => socket,
+            None => {
+                let socket = UdpSocket::from_std(self.open(SockType::Datagram, server)?.into())?;
+                socket.connect(server).await?;
+                socket
+            }
+        };
         socket.send(query).await?;
         let mut response = Vec::with_capacity(u16::MAX.into());
         socket.recv_buf(&mut response).await?;
+        if is_docker {
+            *lock(&self.idle) = Some((socket, Instant::now()));
+        }
         Ok(response)
     }
 

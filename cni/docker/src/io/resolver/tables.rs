@@ -69,26 +69,6 @@ impl Redirection {
     }
 }
 
-/// Drops the queries that no stub takes, for [`WAIT`], in the namespace of this thread. Docker's
-/// resolver would deny the names of other hosts, whereas a retry finds the plugin's next run.
-pub(super) fn hold_queries() -> Result<()> {
-    const HELD: &str = "held";
-    let mut held = Set::dynamic(Key::Ipv4, WAIT.as_secs(), 1);
-    held.elements.insert(Element::Address(RESOLVER.into()));
-    let output = [UDP, TCP].map(|protocol| {
-        let from_client = query(protocol).ip_saddr_not(STUB_SOURCE);
-        from_client.ip_daddr_in(IpVersion::V4, HELD).drop()
-    });
-    let mut table = Table::default();
-    table.add_set(HELD, held);
-    table.add_chain("output", Hook::Output.nat(DNAT, output.into()));
-
-    let mut connection = Connection::open(id("wefthold"));
-    connection.remove()?;
-    connection.converge(|found| Table::plan(Some(&table), found, WHAT, "for a restart"))?;
-    Ok(())
-}
-
 /// The tables that outlast the plugin, in the namespace of this thread.
 pub(super) struct Tables(Session);
 
@@ -107,6 +87,28 @@ impl Tables {
             Table::plan(desired, found, WHAT, "own servers")
         })?;
         Ok(!connection.is_absent())
+    }
+
+    /// Drops all queries for [`WAIT`]. Docker's resolver would deny the names of other hosts, whereas
+    /// a retry finds the plugin's next run. On the output hook, a drop would fail the client at once.
+    pub(super) fn hold_queries(&self) -> Result<()> {
+        const HELD: &str = "held";
+        let mut held = Set::dynamic(Key::Ipv4, WAIT.as_secs(), 1);
+        held.elements.insert(Element::Address(RESOLVER.into()));
+        let rule = Rule::new("query").ip_daddr_in(IpVersion::V4, HELD).drop();
+        let mut table = Table::default();
+        table.add_set(HELD, held);
+        table.add_chain("input", Hook::Input.filter(0, vec![rule]));
+        let mut connection = self.0.connect(id("wefthold"));
+        connection.converge(|found| Table::plan(Some(&table), found, WHAT, "for a restart"))?;
+        Ok(())
+    }
+
+    /// Undoes [`Self::hold_queries`].
+    pub(super) fn release_queries(&self) -> Result<()> {
+        let mut connection = self.0.connect(id("wefthold"));
+        connection.converge(|found| Table::plan_removal(found, WHAT))?;
+        Ok(())
     }
 
     /// Sets whether the queries that would reach Docker's resolver go to the router's server.
