@@ -10,7 +10,7 @@ spec:
   egress:
     - name: resolvers # a container resolves public names only if it may reach the host's resolver
       action: Pass
-      to: [{networks: [192.168.1.0/24]}]
+      to: [{nodes: {}}, {networks: [192.168.1.0/24]}]
       protocols:
         - udp: {destinationPort: {number: 53}}
         - tcp: {destinationPort: {number: 53}}

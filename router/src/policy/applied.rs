@@ -17,7 +17,7 @@ use weft_gossip::{ClusterEntries, ClusterEntry, RecordEntry as _};
 use weft_policy::{Kind, Object, Objects, Pod, Policies, is_namespace, namespace_of};
 
 use super::entries::{AppliedPolicy, PolicyHash};
-use super::nodes::{Nodes, deny_published_ports};
+use super::nodes::{Nodes, add_plain_containers};
 use super::remote::{RemoteContainers, built_in_labels};
 use super::{LocalContainer, Workloads};
 use crate::containers::names::namespace;
@@ -221,7 +221,7 @@ impl AppliedPolicies {
         }
         let mut objects = with_containers(self.enforced(), workloads, &mut self.remote);
         objects.nodes = self.nodes.all(workloads);
-        deny_published_ports(&mut objects.policies, workloads);
+        add_plain_containers(&mut objects.policies, workloads);
         for (pod, container) in objects.pods.iter_mut().zip(&workloads.here) {
             // Any admin can apply a policy, which must not override Kubernetes policies.
             if has_kubernetes && container.pod.is_some() {

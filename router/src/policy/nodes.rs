@@ -79,16 +79,15 @@ impl Nodes {
     }
 }
 
-/// Lets each rule that denies all hosts also deny the containers outside Weft on this one. Policies
-/// see their ports after DNAT, so no longer at the host's address.
-pub(super) fn deny_published_ports(policies: &mut [Object], workloads: &Workloads<'_>) {
+/// Lets each rule for all hosts also match the containers outside Weft on this one. Policies see
+/// their ports after DNAT, so no longer at the host's address.
+pub(super) fn add_plain_containers(policies: &mut [Object], workloads: &Workloads<'_>) {
     let networks = &workloads.others.plain_networks;
     let is_all_hosts = |peer: &Value| peer["nodes"] == json!({});
     let concerned = policies.iter_mut();
     for policy in concerned.filter(|policy| !networks.is_empty() && has_nodes(policy)) {
         for rule in policy.spec["egress"].as_array_mut().into_iter().flatten() {
-            if rule["action"] == "Deny"
-                && let Some(peers) = rule.get_mut("to").and_then(Value::as_array_mut)
+            if let Some(peers) = rule.get_mut("to").and_then(Value::as_array_mut)
                 && peers.iter().any(is_all_hosts)
             {
                 peers.push(json!({"networks": networks}));

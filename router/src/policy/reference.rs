@@ -3,7 +3,7 @@
 use weft_fastpath::BridgeName;
 use weft_policy::{Objects, Pod};
 
-use super::nodes::deny_published_ports;
+use super::nodes::add_plain_containers;
 use super::{PolicyEngine, Workloads, applied};
 use crate::containers::index::Listed;
 
@@ -43,7 +43,7 @@ impl PolicyEngine {
             nodes: self.applied.nodes.all(workloads),
             ..Objects::of_containers(pods.collect(), self.applied.enforced())
         };
-        deny_published_ports(&mut objects.policies, workloads);
+        add_plain_containers(&mut objects.policies, workloads);
         let policies = objects.resolve();
         // No container has an endpoint of Kubernetes, so the local ones begin at index 0.
         let no_pods = vec![None; workloads.here.len()];
