@@ -62,7 +62,7 @@ fn refusal(file: Option<&Path>, config: Result<Config, CliError>) -> Option<CliE
     let Ok(config) = config else {
         return config.err();
     };
-    if let Err(error) = daemon::check(&config).and_then(|()| daemon::check_kernel(&config))
+    if let Err(error) = daemon::check(&config)
         && let Ok(refusal) = error.downcast::<ConfigError>()
     {
         return Some(refusal.into());
