@@ -120,7 +120,7 @@ fn check_is_not_widened(address: IpAddr, host: &str, status: &Status) -> Result<
     let mut all = hosts.filter(|own| own.contains(&address)).flatten();
     match all.find(|own| is_private(address) && !is_private(**own)) {
         Some(public) => Err(anyhow::anyhow!(
-            "{address} is an address of {host}, which would also open the port at {public}; \
+            "{address} is an address of {host}, which may also open the port at {public}; \
              specify {host} if you want that, or else an unused LAN address"
         )
         .into()),

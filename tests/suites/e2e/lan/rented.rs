@@ -350,7 +350,7 @@ fn ports_that_cannot_be_published_are_refused_and_change_nothing() -> Result<()>
             ("publish nobody:80 web:80", 1, "no host is called nobody"),
             ("egress web nobody", 1, "no host is called nobody"),
             ("egress --remove web office1", 1, "leaves through vps"),
-            ("publish 10.99.0.1:5432 web:80", 1, "would also open"),
+            ("publish 10.99.0.1:5432 web:80", 1, "may also open"),
             ("publish vps:8443 web:80", 1, "a program uses port 8443"),
             (
                 "publish vps:99-200/udp web:80",
