@@ -1,6 +1,7 @@
 //! Runs random containers on Docker's bridge driver and on Weft, changes them in the same ways, and
 //! compares what they observe: who reaches whom and from which address, by TCP and UDP, what each
-//! name and published port leads to, and which addresses and connections outlast the changes.
+//! name and published port leads to, and which addresses and connections outlast the changes. Some
+//! hosts have a firewall like ufw's, and some containers a DNS server of their own.
 //!
 //! ```text
 //!   oracle: all containers, on bridges          host1 ── Weft ── host2: each has some of them
@@ -24,6 +25,7 @@ use weft_tests::host::mesh;
 use weft_tests::{Docker, Host, Netns, deadline, scenario};
 
 use super::{CREATE, EXTERNAL, Running, SERVICES, SOON, words};
+use crate::policy_gaps::shell;
 use servers::{Connection, PORT, Server};
 
 const CONTAINERS: usize = 4;
@@ -38,6 +40,13 @@ const NETWORKS: [(&str, &str, &str); 4] = [
 ];
 /// A network of the bridge driver also beside Weft's, on the first host.
 const LOCAL: &str = "local";
+/// What ufw admits once the mesh is allowed. A seed draws the policy for all else.
+const FIREWALL: &str = "iptables -A INPUT -i lo -j ACCEPT
+    iptables -A INPUT -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT
+    iptables -A INPUT -p tcp --dport 6783 -j ACCEPT
+    iptables -A INPUT -p udp --dport 6783:6784 -j ACCEPT";
+const RELOAD: &str =
+    "rules=$(iptables-save); nft flush ruleset; echo \"$rules\" | iptables-restore";
 const VIP: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 50);
 /// An empty label stands for no project.
 const PROJECTS: [&str; 4] = ["", "shop", "shop", "blog"];
@@ -58,6 +67,8 @@ struct Drawn {
     /// Whether the server of its published port listens only on the address of its first network,
     /// as on that of its host name.
     binds_one: bool,
+    /// The argument of `--dns`.
+    dns: Option<Ipv4Addr>,
 }
 
 /// Returns the host's port that the container at this position publishes.
@@ -74,12 +85,13 @@ enum Effect {
 }
 
 impl Drawn {
-    fn new(random: &mut StdRng) -> Self {
+    fn new(random: &mut StdRng, lan: Ipv4Addr) -> Self {
         let mut drawn = Self {
             networks: BTreeMap::new(),
             host: random.random_range(0..2),
             project: pick(&PROJECTS, random),
             binds_one: random.random_bool(0.5),
+            dns: random.random_bool(0.25).then_some(lan),
         };
         for _ in 0..pick(&[1, 2, 2, 3], random) {
             let network = drawn.pick_network(random);
@@ -104,11 +116,13 @@ impl Drawn {
         let mut networks = self.networks.iter();
         let create = networks.next().map(|(network, alias)| {
             let ports = format!("{}:{PORT}", published(at));
+            let dns = self.dns.map(|server| format!("--dns {server}"));
             format!(
                 "create --name c{at} --stop-timeout 0 --label com.docker.compose.project={} \
-                 -p {ports} -p {ports}/udp \
+                 -p {ports} -p {ports}/udp {} \
                  --network {network} --network-alias {alias} {IMAGE} /bin/sleep 1000",
-                self.project
+                self.project,
+                dns.unwrap_or_default()
             )
         });
         let connect = |(network, alias)| format!("network connect --alias {alias} {network} c{at}");
@@ -321,7 +335,20 @@ fn is_right(
         && (!has_own || projects(found).contains(client.project))
 }
 
-/// Two hosts with Weft, and the oracle. The hosts' LAN also has a web server.
+/// Repeats a `connect` that has failed because Docker 20.10 has not restored the interfaces of a
+/// container without a gateway.
+fn run_as_the_guide_says(docker: &Docker, command: &str) -> Result<()> {
+    let mut result = words(docker, command);
+    for _ in 0..NETWORKS.len() {
+        let is_taken = |error: &anyhow::Error| format!("{error:#}").contains("error renaming");
+        if command.starts_with("network connect") && result.as_ref().is_err_and(is_taken) {
+            result = words(docker, command);
+        }
+    }
+    result.map(drop)
+}
+
+/// Two hosts with Weft, and the oracle. The hosts' LAN also has a web server and a resolver.
 struct Lab {
     hosts: Vec<Host>,
     dockers: Vec<Docker>,
@@ -337,7 +364,7 @@ impl Lab {
             let mut own = commands
                 .iter()
                 .filter(|(at, _)| host == 2 || all[*at].host == host);
-            own.try_for_each(|(_, command)| words(&self.dockers[host], command).map(drop))
+            own.try_for_each(|(_, command)| run_as_the_guide_says(&self.dockers[host], command))
         };
         thread::scope(|scope| {
             let runs = [0, 1, 2].map(|host| scope.spawn(move || run_on(host)));
@@ -423,7 +450,7 @@ impl Lab {
         Ok(())
     }
 
-    /// Restarts a plugin, a router, Docker with `live-restore`, or nothing.
+    /// Restarts a plugin, a router, or Docker with `live-restore`, or reloads a firewall.
     fn disturb(&mut self, random: &mut StdRng) -> Result<()> {
         let host = random.random_range(0..2);
         match random.random_range(0..4) {
@@ -439,13 +466,18 @@ impl Lab {
                 let answers = || words(&self.dockers[host], "version").map(Some);
                 deadline::until("Docker answers", SERVICES, answers).map(drop)
             }
-            _ => Ok(()),
+            _ => shell(&self.hosts[host], RELOAD).map(drop),
         }
     }
 
     fn play(&mut self, seed: u64) -> Result<()> {
         let mut random = StdRng::seed_from_u64(seed);
-        let mut all = Vec::from_iter((0..CONTAINERS).map(|_| Drawn::new(&mut random)));
+        for host in &self.hosts {
+            let policy = pick(&["ACCEPT", "DROP"], &mut random);
+            shell(host, &format!("iptables -P INPUT {policy}"))?;
+        }
+        let lan = self.lan.address();
+        let mut all = Vec::from_iter((0..CONTAINERS).map(|_| Drawn::new(&mut random, lan)));
         let mut commands = Vec::new();
         for (at, one) in all.iter().enumerate() {
             commands.extend(one.commands(at).into_iter().map(|command| (at, command)));
@@ -501,6 +533,7 @@ fn containers_observe_what_they_do_on_bridges() -> Result<()> {
         let mut hosts = fabric.hosts(3)?;
         let mut dockers = Vec::new();
         for host in &mut hosts {
+            shell(host, FIREWALL)?;
             let resolver = use_local_resolver(fabric, host)?;
             Resolver::start(host, Ipv4Addr::LOCALHOST, EXTERNAL)?;
             dockers.push(Docker::start_with(
@@ -524,10 +557,13 @@ fn containers_observe_what_they_do_on_bridges() -> Result<()> {
             )?;
         }
         for at in [0, 2] {
-            words(&dockers[at], &format!("network create {LOCAL}"))?;
+            // By default it would have the addresses of the other host's gateway bridge.
+            let create = format!("network create --subnet 172.30.0.0/16 {LOCAL}");
+            words(&dockers[at], &create)?;
         }
 
         let outside = fabric.host("lan")?;
+        Resolver::start(&outside, outside.address(), EXTERNAL)?;
         let server = outside
             .netns()
             .run(|| Ok(TcpListener::bind("0.0.0.0:80")?))?;
