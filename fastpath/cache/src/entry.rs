@@ -2,7 +2,7 @@
 //! this file, so it uses only `core`. Times are nanoseconds of the monotonic clock.
 //!
 //! ```text
-//!            a watched packet        32 packets,             the router
+//!            a watched packet        16 packets,             the router
 //!            leaves by a port        then a request          grants it
 //!  vacant ─────────────────► learned ────────────► asked ────────────► admitted: packets hit
 //!     ▲                                                                   │
@@ -22,10 +22,10 @@ pub const SLOTS_OF_A_SENDER: u32 = SLOTS / 4;
 pub const LIFETIME: u64 = 500_000_000;
 /// How long an admission holds. A flow that goes on asks again after half of that.
 pub const LEASE: u64 = 5_000_000_000;
-/// How many packets a flow must have had to be worth a request.
-pub const WORTHWHILE: u32 = 32;
+/// How many packets a flow must have had to be worth a request. That many hits pay for one.
+pub const WORTHWHILE: u32 = 16;
 /// Of the packets that could teach the cache something, one in this many is watched.
-pub const SAMPLING: u32 = 16;
+pub const SAMPLING: u32 = 8;
 /// How many packets in a row are watched when an entry has ended.
 const ATTEMPTS: u32 = 4;
 
@@ -307,8 +307,9 @@ impl Entry {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[repr(C)]
 pub struct Place {
-    /// A hash of the connection and the interface, never 0. It is the same for the SYN.
-    pub tag: u64,
+    /// A hash of the connection and the interface, never 0. It is the same for the SYN. Only speed
+    /// depends on its being unique, because an entry has the whole key.
+    pub tag: u16,
     /// The slot.
     pub slot: u32,
 }
@@ -336,7 +337,7 @@ impl Place {
         }
         let high = |hash: u64| (hash >> 40) as u32;
         Self {
-            tag: tag | 1,
+            tag: (tag >> 24 & 0xffff) as u16 | 1,
             slot: (high(sender) + high(tag) % SLOTS_OF_A_SENDER) % SLOTS,
         }
     }

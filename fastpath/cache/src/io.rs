@@ -23,9 +23,12 @@ use admissions::Admissions;
 use hooks::Hooks;
 use programs::{Programs, Shared, Unavailable};
 
-/// The thread answers at most this many requests, and then pauses. That limits their rate.
-const REQUESTS_AT_ONCE: usize = 32;
-const PAUSE: Duration = Duration::from_millis(10);
+/// The mean time between two answers to requests, after a burst. A pool opens its connections at
+/// once.
+const REQUEST_INTERVAL: Duration = Duration::from_micros(300);
+const REQUEST_BURST: u32 = 1000;
+/// The most answers before the thread looks at the interfaces again.
+const REQUESTS_AT_ONCE: u32 = 32;
 /// The shortest time between two looks at the interfaces.
 const SURVEY_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -160,6 +163,7 @@ impl Worker {
     fn run(mut self, stopped: &PipeReader) {
         let mut next_count = Instant::now();
         let mut next_survey = next_count;
+        let mut paid_until = next_count;
         loop {
             let now = Instant::now();
             if next_count <= now {
@@ -171,12 +175,11 @@ impl Worker {
                 next_survey = now + SURVEY_INTERVAL;
                 self.hooks.converge(&mut self.programs);
             }
-            let has_answered = self.answer_requests(now);
+            paid_until = paid_until.max(now) + REQUEST_INTERVAL * self.answer_requests(now);
             let entries = self.admissions.count();
             self.running.entries.store(entries, Ordering::Relaxed);
-            if has_answered {
-                std::thread::sleep(PAUSE);
-            }
+            let credit = now + REQUEST_INTERVAL * REQUEST_BURST;
+            std::thread::sleep(paid_until.saturating_duration_since(credit));
 
             let is_due = self.hooks.is_due();
             let deadline = if is_due { next_survey } else { next_count };
@@ -188,8 +191,8 @@ impl Worker {
         self.admissions.end_leases(None);
     }
 
-    /// Returns whether there were any.
-    fn answer_requests(&mut self, now: Instant) -> bool {
+    /// Returns how many there were.
+    fn answer_requests(&mut self, now: Instant) -> u32 {
         let mut answered = 0;
         while answered < REQUESTS_AT_ONCE
             && let Some(request) = self.programs.next_request()
@@ -202,7 +205,7 @@ impl Worker {
                 self.programs.grant(&request);
             }
         }
-        answered != 0
+        answered
     }
 
     /// Waits for a request or a change of an interface. Returns false if the thread must end.

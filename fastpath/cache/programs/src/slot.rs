@@ -14,18 +14,22 @@ use crate::entry::{Entry, SLOTS};
 
 #[map]
 static ENTRIES: Array<Contents> = Array::with_max_entries(SLOTS, 0);
+/// The [tag](crate::entry::Place::tag) of each slot's flow, or 0. Every packet reads one, so they
+/// are kept together, where they stay in the CPU's cache. They are read and cleared without a lock.
+#[map]
+static TAGS: Array<[u16; SLOTS as usize]> = Array::with_max_entries(1, 0);
 
 #[repr(C, align(8))]
 struct Contents {
     lock: u64,
-    /// The [tag](crate::entry::Place::tag) of the flow, or 0. It is read and cleared without the
-    /// lock.
-    tag: u64,
     entry: Entry,
 }
 
 #[derive(Clone, Copy)]
-pub struct Slot(*mut Contents);
+pub struct Slot {
+    contents: *mut Contents,
+    tag: *mut u16,
+}
 
 /// The entry of a locked slot.
 pub struct Locked(Slot);
@@ -33,18 +37,22 @@ pub struct Locked(Slot);
 impl Slot {
     #[inline(always)]
     pub fn at(index: u32) -> Option<Self> {
-        ENTRIES.get_ptr_mut(index).map(Self)
+        let tags = TAGS.get_ptr_mut(0)?.cast::<u16>();
+        Some(Self {
+            contents: ENTRIES.get_ptr_mut(index)?,
+            tag: tags.wrapping_add((index % SLOTS) as usize),
+        })
     }
 
     #[inline(always)]
-    pub fn has(self, tag: u64) -> bool {
+    pub fn has(self, tag: u16) -> bool {
         // SAFETY: the map's values are aligned, and outlive the program.
-        unsafe { (&raw const (*self.0).tag).read_volatile() == tag }
+        unsafe { self.tag.read_volatile() == tag }
     }
 
     /// Vacates the slot if it belongs to this flow.
     #[inline(always)]
-    pub fn evict(self, tag: u64) {
+    pub fn evict(self, tag: u16) {
         if self.has(tag) {
             self.set_tag(0);
         }
@@ -52,13 +60,13 @@ impl Slot {
 
     /// Returns the entry if it belongs to this flow.
     #[inline(always)]
-    pub fn lock_for(self, tag: u64) -> Option<Locked> {
+    pub fn lock_for(self, tag: u16) -> Option<Locked> {
         self.lock().filter(|_| self.has(tag))
     }
 
     /// Returns the entry for this flow, unless another one is using it.
     #[inline(always)]
-    pub fn claim(self, tag: u64, now: u64) -> Option<Locked> {
+    pub fn claim(self, tag: u16, now: u64) -> Option<Locked> {
         let mut entry = self.lock()?;
         if !self.has(tag) {
             if !self.has(0) && !entry.is_idle(now) {
@@ -71,9 +79,9 @@ impl Slot {
     }
 
     #[inline(always)]
-    fn set_tag(self, tag: u64) {
+    fn set_tag(self, tag: u16) {
         // SAFETY: as in `has`.
-        unsafe { (&raw mut (*self.0).tag).write_volatile(tag) }
+        unsafe { self.tag.write_volatile(tag) }
     }
 
     #[inline(always)]
@@ -85,7 +93,7 @@ impl Slot {
     #[inline(always)]
     fn swap_lock(self, mut value: u64) -> u64 {
         // SAFETY: the lock is the first field, and nothing else touches it.
-        unsafe { asm!("{0} = xchg_64({1} + 0, {0})", inout(reg) value, in(reg) self.0) };
+        unsafe { asm!("{0} = xchg_64({1} + 0, {0})", inout(reg) value, in(reg) self.contents) };
         value
     }
 }
@@ -103,7 +111,7 @@ impl Deref for Locked {
     #[inline(always)]
     fn deref(&self) -> &Entry {
         // SAFETY: this CPU holds the lock.
-        unsafe { &(*self.0.0).entry }
+        unsafe { &(*self.0.contents).entry }
     }
 }
 
@@ -111,6 +119,6 @@ impl DerefMut for Locked {
     #[inline(always)]
     fn deref_mut(&mut self) -> &mut Entry {
         // SAFETY: this CPU holds the lock.
-        unsafe { &mut (*self.0.0).entry }
+        unsafe { &mut (*self.0.contents).entry }
     }
 }

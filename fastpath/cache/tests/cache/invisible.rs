@@ -184,7 +184,7 @@ impl Side {
 
         let mut arrivals = Vec::new();
         for (flow, socket) in flows.iter().zip(&self.clients) {
-            for _ in 0..WORTHWHILE + 8 {
+            for _ in 0..2 * WORTHWHILE + 8 {
                 let (length, segment, class) = match rng.random_range(0..24) {
                     0 => (rng.random_range(1500..4000), 0, flow.class),
                     1 => (rng.random_range(1500..4000), 1000, flow.class),
