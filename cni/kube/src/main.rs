@@ -148,7 +148,11 @@ enum Command {
         remove: Vec<PathBuf>,
     },
     /// Do nothing until SIGTERM
-    Wait,
+    Wait {
+        /// Exit after this time at the latest
+        #[arg(long, value_name = "DURATION", value_parser = value::duration)]
+        timeout: Option<Duration>,
+    },
 }
 
 fn main() -> ExitCode {
@@ -178,14 +182,15 @@ fn run(args: Args) -> Result<()> {
         Command::Launch => runtime.block_on(launch(args)),
         Command::Run => runtime.block_on(run_controllers(args)),
         Command::Leave { remove } => runtime.block_on(leave(args.node_name()?, remove)),
-        Command::Wait => runtime.block_on(wait()),
+        Command::Wait { timeout } => runtime.block_on(wait(*timeout)),
         // `main` has handled it, because it needs neither a log nor a runtime.
         Command::Ready => Ok(()),
     }
 }
 
-async fn wait() -> Result<()> {
-    signal(SignalKind::terminate())?.recv().await;
+async fn wait(timeout: Option<Duration>) -> Result<()> {
+    let mut terminated = signal(SignalKind::terminate())?;
+    let _ = tokio::time::timeout(timeout.unwrap_or(Duration::MAX), terminated.recv()).await;
     Ok(())
 }
 

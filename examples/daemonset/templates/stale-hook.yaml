@@ -2,6 +2,9 @@
 An interrupted `helm uninstall` of chart 0.2.0 leaves the DaemonSet weft-uninstall. Its pods keep the
 routers off their nodes, and would reset them. Helm deletes it for this hook of the same name, which
 selects no node, and then deletes the hook.
+
+The Job then gives those pods time to end. The scheduler would take minutes to look again at a
+router that they have kept off.
 */ -}}
 {{- if lookup "apps/v1" "DaemonSet" .Release.Namespace "weft-uninstall" -}}
 apiVersion: apps/v1
@@ -22,4 +25,29 @@ spec:
       nodeSelector: {weft.dev/no-such-node: "true"}
       containers:
         - {name: unused, image: {{ include "weft.image" . | quote }}}
+---
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: weft-uninstall
+  namespace: {{ quote .Release.Namespace }}
+  annotations:
+    helm.sh/hook: pre-install,pre-upgrade
+    helm.sh/hook-weight: "1"
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded,hook-failed
+spec:
+  template:
+    spec:
+      restartPolicy: Never
+      hostNetwork: true
+      automountServiceAccountToken: false
+      tolerations:
+        - {operator: Exists, effect: NoSchedule}
+        - {key: node.kubernetes.io/not-ready, operator: Exists}
+      nodeSelector: {kubernetes.io/os: linux}
+      imagePullSecrets: {{ toJson (default list .Values.imagePullSecrets) }}
+      containers:
+        - name: wait
+          image: {{ include "weft.image" . | quote }}
+          command: [/usr/local/bin/weft-kube, wait, --timeout, 15s]
 {{- end }}
