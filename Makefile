@@ -346,15 +346,14 @@ e2e-kubernetes: tested
 	@tests/kubernetes/install.sh $(MODES)
 	@tests/kubernetes/e2e.sh $(MODES)
 
-ALL_MODES := encrypted clear native dual k3s rke2 microk8s ipvs helm rollout flannel weave overlap \
-  membership operations two-clusters crowd neighbours readme
+ALL_MODES := encrypted clear native dual k3s rke2 microk8s ipvs helm helm-upgrade rollout flannel \
+  weave overlap membership operations two-clusters crowd neighbours readme
 BASELINE_IMAGE := $(TARGET)/image/baseline.tar
 ### the same in every mode, with a rollback to the baseline and an upgrade from it
 e2e-kubernetes-all: tested
-	@baseline=$$(tests/upgrade/baseline.sh) && \
-	  PROGRAMS=$$baseline/bin IMAGE=weft.invalid/weft:baseline \
-	  $$baseline/source/examples/daemonset/build.sh $(BASELINE_IMAGE) && \
-	  cp $$baseline/source/examples/daemonset/weft.yaml $(BASELINE_IMAGE:.tar=.yaml)
+	@tests/upgrade/baseline-files.sh examples/daemonset/build.sh $(BASELINE_IMAGE)
+	@cp "$$(tests/upgrade/baseline.sh)/source/examples/daemonset/weft.yaml" \
+	  $(BASELINE_IMAGE:.tar=.yaml)
 	@BEFORE=$(or $(BEFORE),$(BASELINE_IMAGE)) $(MAKE) --no-print-directory e2e-kubernetes \
 	  MODES="$(ALL_MODES)"
 

@@ -196,7 +196,7 @@ up() { # NODE...: the cluster of this mode, without a network
 
 checks() ( # in a shell of its own, so that the next mode does not inherit these settings
   case $mode in
-    readme | helm | operations | flannel | weave) up node1 node2 ;;
+    readme | helm | helm-upgrade | operations | flannel | weave) up node1 node2 ;;
     *) up node1 ;;
   esac
   . "$K/now/settings"
@@ -215,6 +215,7 @@ checks() ( # in a shell of its own, so that the next mode does not inherit these
       ;;
     ipvs) ipvs_checks ;;
     helm) value_checks; chart_checks ;;
+    helm-upgrade) baseline_chart_checks ;;
     operations) operation_checks ;;
     rollout) three_nodes && rollout_checks ;;
     two-clusters) two_clusters_checks ;;

@@ -87,8 +87,7 @@ else
 fi
 "$PROGRAMS/weft" secret generate >"$work/state/secret"
 if [ $# = 0 ]; then
-  baseline=$("$root/tests/upgrade/baseline.sh")
-  PROGRAMS=$baseline/bin "$baseline/source/packages/build.sh" "$work/old"
+  "$root/tests/upgrade/baseline-files.sh" packages/build.sh "$work/old"
   set -- "$work"/old/*.deb
 fi
 disk "$1" "$work"/new/*.deb

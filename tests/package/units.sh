@@ -19,8 +19,7 @@ export DPKG_DEB_COMPRESSOR_TYPE=none
 if [ -n "${BEFORE:-}" ]; then
   cp "$BEFORE" "$work/old/"
 else
-  baseline=$(tests/upgrade/baseline.sh)
-  PROGRAMS=$baseline/bin "$baseline/source/packages/build.sh" "$work/old"
+  tests/upgrade/baseline-files.sh packages/build.sh "$work/old"
 fi
 if [ -n "${WEFT_PACKAGE:-}" ]; then
   cp "$WEFT_PACKAGE" "$work/new/"

@@ -70,7 +70,7 @@ select_release
 } &
 
 stage quick-start e2e-archive
-stage install e2e-kubernetes MODES="readme helm"
+stage install e2e-kubernetes MODES="readme helm helm-upgrade"
 stage migration e2e-kubernetes MODES="flannel weave"
 stage rollout e2e-kubernetes MODES=rollout
 

@@ -12,7 +12,8 @@
 //! (`changes.rs`).
 //!
 //! `stored.rs` has everything else that a user can store, `observations.rs` Docker's containers,
-//! `runtimes.rs` the others, and `commands.rs` the baseline's documented commands.
+//! `runtimes.rs` the others, `commands.rs` the baseline's documented commands, and `edge.rs` the
+//! entries that the baseline cannot read.
 //! `tests/package/units.sh` upgrades its package and its units.
 //!
 //! `WEFT_BASELINE_BIN` is the directory of the baseline's binaries. `make e2e-upgrade` builds them
@@ -23,6 +24,7 @@ mod changes;
 mod checks;
 mod cluster;
 mod commands;
+mod edge;
 mod observations;
 mod runtimes;
 mod stored;

@@ -124,3 +124,30 @@ chart_checks() {
     helm_reinstall
   holds "the chart leaves nothing behind" helm_uninstall
 }
+
+runs_version_of() { # CHART
+  local version
+  version=$(sed -n 's/^appVersion: //p' "$1/Chart.yaml")
+  rolled_out && soon says "$version" weft node1 version && soon says "$version" weft node2 version
+}
+
+helm_install_baseline() { # CHART
+  "$root/tests/upgrade/baseline-files.sh" examples/daemonset/build.sh "$K/now/baseline.tar" &&
+    cluster load "$K/now/baseline.tar" && helm install weft "$1" && create_secret &&
+    runs_version_of "$1" && apply "$here/pods.yaml" && apply "$here/far.yaml" &&
+    ready pod/near pod/far && soon pod near curl -fsS -m 2 http://far/hostname
+}
+
+helm_changes_to() { # CHART HELM-ARGUMENT...
+  traffic
+  helm "${@:2}" && runs_version_of "$1" && arrived 0.5 200
+}
+
+baseline_chart_checks() {
+  local before
+  before=$("$root/tests/upgrade/baseline.sh")/source/examples/daemonset
+  holds "helm installs the chart of the baseline" helm_install_baseline "$before" || return
+  holds "an upgrade as in the changelog reaches every router, under traffic" \
+    helm_changes_to "$chart" upgrade weft "$chart" --reset-then-reuse-values
+  holds "so does its rollback" helm_changes_to "$before" rollback weft
+}
