@@ -9,7 +9,7 @@ use weft_tests::{Machine, deadline, scenario};
 use crate::SOON;
 use crate::builds::Builds;
 use crate::checks::select;
-use crate::stored::{install, persist};
+use crate::stored::{STOP, install, persist, shell};
 
 const SET_UP: &[(usize, &str)] = &[
     (0, "$weft init"),
@@ -52,12 +52,19 @@ fn the_entries_of_the_edge_pass_through_hosts_of_the_baseline() -> Result<()> {
         wait(&machines[1])?;
 
         // The baseline reads them from its disk, and is the only source for a new host.
-        install(&machines, &[0, 1], old)?;
+        // It is not ready with a policy that it cannot read, so its `init` fails.
+        for machine in &machines[..2] {
+            machine.shell(STOP)?;
+        }
+        for machine in &machines[..2] {
+            let line = "$weft init; cmp $weft /proc/$(cat /var/lib/weft/lock)/exe";
+            shell(machine, &old.weft, line)?;
+        }
         let join = "ssh host1 weft token --admin | $weft join -";
         persist(&machines[2], &new.weft, join)?;
         wait(&machines[2])?;
 
-        machines[2].shell("lock=/var/lib/weft/lock; kill $(cat $lock); flock $lock true")?;
+        machines[2].shell(STOP)?;
         install(&machines, &[0, 1], new)?;
         machines[..2].iter().try_for_each(wait)
     })

@@ -19,6 +19,9 @@ const POLICY: &str = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy,
   metadata: {name: db}, spec: {podSelector: {matchLabels: {tier: data}},
   ingress: [{from: [{podSelector: {matchLabels: {name: web}}}]}]}}";
 
+/// Stops a router, and waits for its end.
+pub(crate) const STOP: &str = "lock=/var/lib/weft/lock; kill $(cat $lock); flock $lock true";
+
 /// The commands that store something, each with the index of its host.
 const SET_UP: &[(usize, &str)] = &[
     (
@@ -143,7 +146,7 @@ fn check_effects(machines: &[Machine], weft: &Path) -> Result<()> {
 pub(crate) fn install(machines: &[Machine], hosts: &[usize], build: &Build) -> Result<()> {
     if hosts.len() > 1 {
         for &host in hosts {
-            machines[host].shell("lock=/var/lib/weft/lock; kill $(cat $lock); flock $lock true")?;
+            machines[host].shell(STOP)?;
         }
     }
     for &host in hosts {
