@@ -38,7 +38,7 @@ const MAX_QUERY_SIZE: usize = 4096;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(13);
 /// The read and write timeout of a TCP connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// For how long a socket is used again. Its conntrack entry leads nowhere once Docker has restarted.
+/// How long a socket is reused. Its conntrack entry leads nowhere once Docker has restarted.
 const REUSE: Duration = Duration::from_secs(1);
 /// The pause after a failure to accept, as for a lack of descriptors.
 const PAUSE: Duration = Duration::from_millis(100);

@@ -89,16 +89,20 @@ impl Tables {
         Ok(!connection.is_absent())
     }
 
-    /// Drops all queries for [`WAIT`]. Docker's resolver would deny the names of other hosts, whereas
-    /// a retry finds the plugin's next run. On the output hook, a drop would fail the client at once.
+    /// Drops all queries for [`WAIT`]. Docker's resolver would deny the names of other hosts,
+    /// whereas a retry finds the plugin's next run.
     pub(super) fn hold_queries(&self) -> Result<()> {
         const HELD: &str = "held";
         let mut held = Set::dynamic(Key::Ipv4, WAIT.as_secs(), 1);
         held.elements.insert(Element::Address(RESOLVER.into()));
-        let rule = Rule::new("query").ip_daddr_in(IpVersion::V4, HELD).drop();
+        let held_query = || Rule::new("query").ip_daddr_in(IpVersion::V4, HELD);
         let mut table = Table::default();
         table.add_set(HELD, held);
-        table.add_chain("input", Hook::Input.filter(0, vec![rule]));
+        // A SYN must leave no conntrack entry, which would lead its retry to Docker's resolver.
+        let tcp = held_query().l4proto(TCP).drop();
+        table.add_chain("output", Hook::Output.filter(0, vec![tcp]));
+        // On the output hook, a drop would fail a UDP client at once.
+        table.add_chain("input", Hook::Input.filter(0, vec![held_query().drop()]));
         let mut connection = self.0.connect(id("wefthold"));
         connection.converge(|found| Table::plan(Some(&table), found, WHAT, "for a restart"))?;
         Ok(())
