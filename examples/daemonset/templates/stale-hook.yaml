@@ -41,13 +41,13 @@ spec:
       restartPolicy: Never
       hostNetwork: true
       automountServiceAccountToken: false
-      tolerations:
-        - {operator: Exists, effect: NoSchedule}
-        - {key: node.kubernetes.io/not-ready, operator: Exists}
-      nodeSelector: {kubernetes.io/os: linux}
+      tolerations: [{operator: Exists}]
+      nodeSelector: {{ include "weft.texts" (default dict .Values.nodeSelector) }}
+      affinity: {{ toJson (pick (default dict .Values.affinity) "nodeAffinity") }}
       imagePullSecrets: {{ toJson (default list .Values.imagePullSecrets) }}
       containers:
         - name: wait
           image: {{ include "weft.image" . | quote }}
+          imagePullPolicy: {{ default "IfNotPresent" (default dict .Values.image).pullPolicy }}
           command: [/usr/local/bin/weft-kube, wait, --timeout, 15s]
 {{- end }}
