@@ -53,7 +53,8 @@ pub(super) fn obstacles(context: &Context<'_>) -> Vec<Problem> {
     problems
 }
 
-/// Returns what `weft launch --check` refuses, given the result of reading the config `file`.
+/// Returns what `weft launch --check` refuses, given the result of reading the config `file`. It
+/// leaves out the trials of the kernel, which load modules.
 fn refusal(file: Option<&Path>, config: Result<Config, CliError>) -> Option<CliError> {
     if !launch::has_cap_net_admin() {
         // This user cannot read the secret or the state, although the router can.
