@@ -175,6 +175,9 @@ fn the_golden_file_of_former_names_is_loaded_with_its_meaning() {
     }];
     assert_eq!(names::decode(&store.names(), State::default()), former);
     assert_eq!(names::encode(former), store.names());
+    // `former.hex` is the same file without its header.
+    let payload = fs::read(dir.path().join("former")).unwrap();
+    assert_eq!(store.names(), payload);
 }
 
 /// Returns [`filled`] with the fields of `later.hex`, except its attachment.
