@@ -218,8 +218,6 @@ base_chains! {
     PACKETS "filter-postrouting" = Postrouting filter 0 {
         FILTER_POSTROUTING = "boundary/postrouting",
             "With a secret, keeps sent and routed VXLAN on the interfaces with a trusted address";
-        RANGE_BY_NIC = "boundary/sent",
-            "Notes the addresses in the range that the host's own routes lead to by a NIC";
         GATEWAY_PERMITS_OUT = "permit/postrouting",
             "Permits, by address on Docker's gateway bridge";
         INVALID = "invalid/postrouting", "Drops invalid packets, which NAT cannot translate";
@@ -237,6 +235,8 @@ base_chains! {
             "Masquerades between containers and external networks";
     }
     PACKETS "filter-postrouting-late" = Postrouting filter 400 skips_judged true {
+        RANGE_BY_NIC = "boundary/sent",
+            "Notes the addresses in the range that the host's own routes lead to by a NIC";
         EGRESS_UNMARK = "egress/unmark",
             "Clears the mark, which would also route the VXLAN packet";
         ROUTE_UNMARK = "subnets/unmark",
@@ -327,6 +327,9 @@ impl OwnTable {
     }
 }
 
+/// How the name of the chain ends that has the rules of [`Stage::add_for`].
+pub(crate) const CONDITIONAL: &str = "-rules";
+
 impl Stage {
     /// Returns the prefix of all names in its part, with the slash.
     pub(crate) fn prefix(self) -> &'static str {
@@ -341,6 +344,20 @@ impl Stage {
     /// Gives a part this stage, with these rules.
     pub(crate) fn add_to(self, part: &mut Table, rules: Vec<Rule>) {
         part.add_chain(self.chain(), Chain::regular(rules));
+    }
+
+    /// The same for rules that concern only the packets which meet one of the `conditions`. Other
+    /// packets pay for no jump. No packet may meet two.
+    pub(crate) fn add_for(
+        self,
+        part: &mut Table,
+        conditions: impl IntoIterator<Item = RuleBuilder>,
+        rules: Vec<Rule>,
+    ) {
+        let name = format!("{}{CONDITIONAL}", self.chain());
+        let jumps = conditions.into_iter().map(|rule| rule.jump(&name));
+        self.add_to(part, jumps.collect());
+        part.add_chain(name, Chain::regular(rules));
     }
 }
 

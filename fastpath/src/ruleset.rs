@@ -6,7 +6,9 @@
 //! - puts the part's prefix before its names, so `verify` becomes `ports/verify`. Policies have by
 //!   far the most chains, and no prefix;
 //! - turns `accept` into `return`, so that no feature can skip the stages of another;
-//! - writes the base chains, each with a jump to every stage that the host has.
+//! - writes the base chains, each with a jump to every stage that the host has. A stage that only
+//!   jumps gets no chain: the base chain holds those jumps, and so their conditions spare most
+//!   packets any jump.
 //!
 //! A plan covers only the parts that it is given, and leaves the others as the kernel has them. So
 //! a restarted router keeps its policies until it knows them again, a rejected part keeps its last
@@ -17,7 +19,10 @@ use std::sync::Arc;
 
 use weft_nftables::{Chain, Expression, Rule, Table, TableChange};
 
-use crate::pipeline::{BaseChain, MARK_JUDGED, OwnTable, Stage};
+use crate::pipeline::{BaseChain, CONDITIONAL, MARK_JUDGED, OwnTable, Stage};
+
+/// In a base chain, the comment of each jump is this, and the name of its stage.
+const CALL: &str = "stage ";
 
 /// Returns the changes that give the table in the kernel these parts. Each is named by any of its
 /// stages, and `None` removes it.
@@ -32,13 +37,15 @@ pub(crate) fn plan(
         merge(&mut desired, layer(stage, part.unwrap_or_default()));
     }
     for base in table.base_chains() {
-        let is_wanted = |stage: &&Stage| match given.contains(stage.prefix()) {
-            true => desired.chains.contains_key(stage.name),
-            false => is_called(found, **stage),
-        };
-        let stages = Vec::from_iter(base.stages.iter().filter(is_wanted));
-        if !stages.is_empty() {
-            desired.add_chain(base.name, base_chain(base, &stages));
+        let mut calls = Vec::new();
+        for &stage in base.stages {
+            match given.contains(stage.prefix()) {
+                true => calls.extend(take_calls(&mut desired, stage)),
+                false => calls.extend(found_calls(found, stage).cloned()),
+            }
+        }
+        if !calls.is_empty() {
+            desired.add_chain(base.name, base_chain(base, calls));
         }
     }
     if !desired.has_base_chain() {
@@ -60,15 +67,44 @@ pub(crate) fn plan(
 /// Whether a base chain of the table in the kernel jumps to this stage. Its chain alone proves
 /// nothing, because chains are added in a transaction before the jump.
 pub(crate) fn is_called(found: Option<&Table>, stage: Stage) -> bool {
-    let Some(found) = found else { return false };
-    let bases = stage.table.base_chains();
-    let mut chains = bases.filter_map(|base| found.chains.get(base.name));
-    chains.any(|chain| jumps_to(chain, stage))
+    found_calls(found, stage).next().is_some()
 }
 
-fn jumps_to(chain: &Chain, stage: Stage) -> bool {
-    let mut rules = chain.rules.iter();
-    rules.any(|rule| matches!(&*rule.expressions, [Expression::Jump(name)] if name == stage.name))
+/// Returns the rules by which a base chain in the kernel enters this stage.
+fn found_calls(found: Option<&Table>, stage: Stage) -> impl Iterator<Item = &Rule> {
+    let bases = stage.table.base_chains();
+    let chains = bases.filter_map(move |base| found?.chains.get(base.name));
+    let rules = chains.flat_map(|chain| &chain.rules);
+    rules.filter(move |rule| is_call(rule, stage))
+}
+
+fn is_call(rule: &Rule, stage: Stage) -> bool {
+    rule.comment.strip_prefix(CALL) == Some(stage.name)
+}
+
+/// Returns the rules by which a base chain is to enter this stage. If those are the stage's own, it
+/// removes their chain.
+fn take_calls(table: &mut Table, stage: Stage) -> Vec<Rule> {
+    let Some(chain) = table.chains.get(stage.name) else {
+        return Vec::new();
+    };
+    let comment = format!("{CALL}{}", stage.name);
+    if chain.rules.is_empty() || !chain.rules.iter().all(is_jump) {
+        return vec![Rule::new(comment).jump(stage.name)];
+    }
+    let chain = table.chains.remove(stage.name).unwrap_or_default();
+    let calls = chain.rules.into_iter().map(|rule| Rule {
+        comment: comment.as_str().into(),
+        ..rule
+    });
+    calls.collect()
+}
+
+fn is_jump(rule: &Rule) -> bool {
+    matches!(
+        rule.expressions.last(),
+        Some(Expression::Jump(_) | Expression::VerdictMap(_))
+    )
 }
 
 /// Returns the part of a stage as the kernel has it, if that stage is in effect. Its chains and
@@ -98,7 +134,8 @@ pub(crate) fn adds_to(changes: &[TableChange], stage: Stage) -> bool {
             table.chains.keys().any(is_own)
         }
         TableChange::Extend { chains, .. } | TableChange::Rewrite { chains, .. } => {
-            chains.keys().any(is_own) || chains.values().any(|chain| jumps_to(chain, stage))
+            let mut rules = chains.values().flat_map(|chain| &chain.rules);
+            chains.keys().any(is_own) || rules.any(|rule| is_call(rule, stage))
         }
         TableChange::Add { set, .. } => is_own(set),
         TableChange::Remove { .. } | TableChange::Shrink { .. } | TableChange::Delete { .. } => {
@@ -121,13 +158,10 @@ fn owner(prefixes: &BTreeSet<&'static str>, name: &str) -> &'static str {
     known.copied().unwrap_or_default()
 }
 
-fn base_chain(base: &BaseChain, stages: &[&Stage]) -> Chain {
+fn base_chain(base: &BaseChain, calls: Vec<Rule>) -> Chain {
     let judged = Rule::new("a frame that has passed all rules").mark(MARK_JUDGED);
     let exit = base.skips_judged.then(|| judged.accept());
-    let jumps = stages
-        .iter()
-        .map(|stage| Rule::new("stage").jump(stage.name));
-    let rules = exit.into_iter().chain(jumps).collect();
+    let rules = exit.into_iter().chain(calls).collect();
     base.hook.chain(base.kind, base.priority, rules)
 }
 
@@ -162,7 +196,9 @@ fn accepts_after_jump(part: &Table) -> Option<&String> {
     }
     let mut nested = Vec::new();
     for verdict in part.chains.values().flat_map(verdicts) {
-        if let Expression::Jump(name) = verdict {
+        if let Expression::Jump(name) = verdict
+            && !name.ends_with(CONDITIONAL)
+        {
             nested.push(name);
         }
     }

@@ -9,12 +9,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::IpNet;
-use weft_nftables::{Family, ForeignChain, Hook, Table, TableId};
+use weft_nftables::{Family, ForeignChain, Hook, Rule, Set, Table, TableId};
 
 use crate::MacAddr;
+use crate::drops::with_counters;
 use crate::firewall::boundary::Filter;
 use crate::firewall::leaks::LeakFilter;
-use crate::names::BridgeName;
+use crate::names::{BridgeName, GROUP};
 use crate::nat::Nat;
 use crate::nat::ephemeral::EphemeralPorts;
 use crate::pipeline;
@@ -173,17 +174,19 @@ impl HostRules {
     /// Builds the `bridge` or the `inet` part for the secondary interfaces of containers.
     pub(super) fn secondary_part(&self, family: Family, filter: Option<&Filter>) -> Option<Table> {
         let filter = filter.filter(|_| !self.other_ingress.is_empty())?;
-        let table = secondary::table(
-            family,
-            &filter.mesh_tcp,
-            &filter.mesh_udp,
-            &self.other_ingress,
-        );
-        Some(if family == Family::Bridge {
-            gateway::add_checks(table, &self.gateway_checks)
+        let mut table = Table::default();
+        table.add_set(secondary::INTERFACES, Set::interfaces(&self.other_ingress));
+        let (stage, mut rules) = if family == Family::Bridge {
+            let checks = gateway::add_checks(&mut table, &self.gateway_checks);
+            (pipeline::SECONDARY_FRAMES, checks)
         } else {
-            link_local::add_to(table)
-        })
+            let link_local = link_local::add_to(&mut table);
+            (pipeline::SECONDARY_PACKETS, vec![link_local])
+        };
+        rules.extend(secondary::rules(family, &filter.mesh_tcp, &filter.mesh_udp));
+        let foreign = Rule::new("not Weft's own interface").iifgroup_not(GROUP);
+        stage.add_for(&mut table, [foreign], rules);
+        Some(with_counters(table))
     }
 
     /// Whether the chain of `backend` must accept the traffic of our bridge.

@@ -45,7 +45,8 @@ pub(super) fn table(
         None => Vec::new(),
     };
     let mut table = Table::default();
-    pipeline::INVALID.add_to(&mut table, rules(host, &routed, bridge));
+    let invalid = Rule::new("invalid").ct_state(state::INVALID);
+    pipeline::INVALID.add_for(&mut table, [invalid], rules(host, &routed, bridge));
     Some(with_counters(table))
 }
 
@@ -58,10 +59,7 @@ fn rules(host: &HostRules, routed: &[IpNet], bridge: &BridgeName) -> Vec<Rule> {
     let untranslated = || Rule::new(DropReason::InvalidUntranslated);
     let egress = marks_of(bridge);
 
-    let mut rules = vec![
-        Rule::new("valid").ct_state_not(state::INVALID).accept(),
-        reset().fib_saddr_local().counter().drop(),
-    ];
+    let mut rules = vec![reset().fib_saddr_local().counter().drop()];
     for subnet in routed {
         rules.push(
             reset()

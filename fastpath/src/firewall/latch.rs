@@ -127,20 +127,21 @@ impl Latch {
         let prefixes = [bridge.host_veths().into_bytes(), bridge.uplinks()];
         let input = prefixes.iter().map(|prefix| {
             let rule = Rule::new("to this host").starts_with(IIFNAME, prefix);
-            rule.goto(UPWARD)
+            rule.jump(UPWARD)
         });
         // Another program may have added a port, whose machine must find and reach the bridge.
-        let to_bridge = || Rule::new("to the bridge").eq(ETHER_DADDR, self.mac.octets());
         let foreign = [
-            to_bridge(),
+            Rule::new("to the bridge").eq(ETHER_DADDR, self.mac.octets()),
             Rule::new("ARP").meta_protocol(ARP),
             Rule::new("ICMPv6").meta_protocol(IPV6).l4proto(ICMPV6),
         ];
         let input = input.chain(foreign.map(|rule| through(rule, ARRIVE)));
         pipeline::LATCH_ARRIVAL.add_to(table, input.collect());
         if self.netfilter.contains(&true) {
-            let prerouting = vec![through(to_bridge(), ARRIVE)];
-            pipeline::LATCH_UNICAST.add_to(table, prerouting);
+            // The packet type is the cheaper comparison, and ends the rule for most frames.
+            let rule = Rule::new("to the bridge").pkttype_host();
+            let rule = through(rule.eq(ETHER_DADDR, self.mac.octets()), ARRIVE);
+            pipeline::LATCH_UNICAST.add_to(table, vec![rule]);
         }
         table.add_chain(UPWARD, or_drop(ARRIVE));
         let arrive = vec![
@@ -166,7 +167,7 @@ impl Latch {
             pipeline::LATCH_UNMARK.add_to(table, prerouting);
         }
         if self.covers_ports {
-            let input = vec![arrived().goto(CONFIRM)];
+            let input = vec![arrived().jump(CONFIRM)];
             pipeline::LATCH_INPUT.add_to(table, input);
         }
 
@@ -175,7 +176,7 @@ impl Latch {
             .bits_eq(META_MARK, MARK_JUDGED, 0)
             .oifgroup(GROUP)
             .oifname(bridge.as_str());
-        let postrouting = vec![through(to_bridge, LEAVE), arrived().goto(CONFIRM)];
+        let postrouting = vec![through(to_bridge, LEAVE), arrived().jump(CONFIRM)];
         pipeline::LATCH_BRIDGE.add_to(table, postrouting);
         table.add_chain(CONFIRM, or_drop(UNMARK));
         let unmark = Rule::new("judged").mark_set(0).accept();

@@ -49,8 +49,8 @@ impl LeakFilter {
         }
         let mut table = Table::default();
         let rules = self.ranges.iter().map(|range| {
-            let rule = Rule::new("to the range").inet_daddr(*range);
-            rule.oifgroup_not(GROUP).goto("leaving")
+            let rule = Rule::new("to the range").oifgroup_not(GROUP);
+            rule.inet_daddr(*range).jump("leaving")
         });
         pipeline::LEAKS.add_to(&mut table, rules.collect());
         let mut leaving = leaving();

@@ -68,16 +68,8 @@ pub(crate) fn opens(changes: &[TableChange], addresses: &BTreeSet<IpAddr>) -> bo
 }
 
 fn table(addresses: &BTreeSet<IpAddr>) -> Table {
-    let start = |interface| {
-        vec![
-            Rule::new("another interface")
-                .ne(interface, GATEWAY_BRIDGE)
-                .accept(),
-            icmp::accept_neighbour_discovery(),
-        ]
-    };
-    let mut from = start(IIFNAME);
-    let mut to = start(OIFNAME);
+    let mut from = vec![icmp::accept_neighbour_discovery()];
+    let mut to = from.clone();
 
     let mut table = Table::default();
     for ip in IpVersion::ALL {
@@ -96,8 +88,9 @@ fn table(addresses: &BTreeSet<IpAddr>) -> Table {
         );
         table.add_set(permits, Set::addresses(ip, addresses));
     }
-    pipeline::GATEWAY_PERMITS_IN.add_to(&mut table, from);
-    pipeline::GATEWAY_PERMITS_OUT.add_to(&mut table, to);
+    let by = |interface| [Rule::new("Docker's gateway bridge").eq(interface, GATEWAY_BRIDGE)];
+    pipeline::GATEWAY_PERMITS_IN.add_for(&mut table, by(IIFNAME), from);
+    pipeline::GATEWAY_PERMITS_OUT.add_for(&mut table, by(OIFNAME), to);
     with_counters(table)
 }
 

@@ -67,16 +67,6 @@ fn add_egress(table: &mut Table, isolated: &[Isolated<'_>]) -> Option<Rule> {
     }
 
     let mut input = Vec::new();
-    if restricted
-        .iter()
-        .all(|member| member.other_ports.is_empty())
-    {
-        input.push(
-            Rule::new("not from a container")
-                .iifgroup_not(GROUP)
-                .accept(),
-        );
-    }
     for ip in IpVersion::ALL {
         let addresses = restricted.iter().flat_map(|member| &member.addresses);
         let set = add_addresses(&mut table.sets, RESTRICTED, ip, addresses);
@@ -96,7 +86,12 @@ fn add_egress(table: &mut Table, isolated: &[Isolated<'_>]) -> Option<Rule> {
             .goto(EGRESS),
     );
 
-    pipeline::POLICY_TO_HOST.add_to(table, input);
+    if restricted.iter().all(|one| one.other_ports.is_empty()) {
+        let from_bridge = Rule::new("from a container").iifgroup(GROUP);
+        pipeline::POLICY_TO_HOST.add_for(table, [from_bridge], input);
+    } else {
+        pipeline::POLICY_TO_HOST.add_to(table, input);
+    }
     table.add_chain(EGRESS, Chain::regular(egress()));
     table.add_chain(PICKUP, Chain::regular(midstream::label_rules()));
     Some(Rule::new("to a container").oifgroup(GROUP).jump(PICKUP))

@@ -87,27 +87,22 @@ impl Permits {
                 .starts_with(IIFNAME, bridge.host_veths())
                 .iifname_not_in(PERMITS)
                 .iifgroup(GROUP)
-                .goto(FROM_CLOSED),
+                .jump(FROM_CLOSED),
         ];
         let mut to = vec![
-            Rule::new(DropReason::PolicyPending)
+            Rule::new("closed port")
                 .starts_with(OIFNAME, bridge.host_veths())
                 .oifname_not_in(PERMITS)
-                .oifgroup(GROUP)
-                .drop_counted(Blame::OutputPort),
+                .oifgroup(GROUP),
         ];
         // Every frame would pay for a lookup in the empty set.
         if !self.closed_elsewhere.is_empty() {
             from.push(
                 Rule::new("closed port")
                     .iifname_in(CLOSED)
-                    .goto(FROM_CLOSED),
+                    .jump(FROM_CLOSED),
             );
-            to.push(
-                Rule::new(DropReason::PolicyPending)
-                    .oifname_in(CLOSED)
-                    .drop_counted(Blame::OutputPort),
-            );
+            to.push(Rule::new("closed port").oifname_in(CLOSED));
         }
         let from_closed = [
             Rule::new("record the ARP request")
@@ -118,7 +113,8 @@ impl Permits {
         ];
 
         pipeline::PERMITS_IN.add_to(&mut table, from);
-        pipeline::PERMITS_OUT.add_to(&mut table, to);
+        let to_closed = Rule::new(DropReason::PolicyPending).drop_counted(Blame::OutputPort);
+        pipeline::PERMITS_OUT.add_for(&mut table, to, vec![to_closed]);
         table.add_chain(FROM_CLOSED, Chain::regular(from_closed));
         with_counters(table)
     }

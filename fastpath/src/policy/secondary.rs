@@ -13,13 +13,12 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use weft_nftables::ether_type::IPV4;
 use weft_nftables::protocol::{TCP, UDP};
-use weft_nftables::{Family, IpVersion, Rule, RuleBuilder, Set, Table};
+use weft_nftables::{Family, IpVersion, Rule, RuleBuilder};
 use weft_problem::DropReason;
 
 use crate::MacAddr;
-use crate::drops::{Blame, DropExt as _, with_counters};
+use crate::drops::{Blame, DropExt as _};
 use crate::nat::LOOPBACK;
-use crate::pipeline;
 
 pub(crate) const INTERFACES: &str = "interfaces";
 
@@ -108,13 +107,12 @@ pub struct BridgePort {
     pub pinned_mac: Option<MacAddr>,
 }
 
-/// Builds the table (`bridge` or `inet`) that blocks secondary interfaces from the mesh ports.
-pub(crate) fn table(
+/// Returns the rules (`bridge` or `inet`) that block the [`INTERFACES`] from the mesh ports.
+pub(crate) fn rules(
     family: Family,
     mesh_tcp: &BTreeSet<u16>,
     mesh_udp: &BTreeSet<u16>,
-    ingress: &BTreeSet<String>,
-) -> Table {
+) -> Vec<Rule> {
     let is_ipv4 = |rule: RuleBuilder| {
         if family == Family::Bridge {
             rule.meta_protocol(IPV4)
@@ -140,14 +138,5 @@ pub(crate) fn table(
             );
         }
     }
-
-    let stage = if family == Family::Bridge {
-        pipeline::SECONDARY_FRAMES
-    } else {
-        pipeline::SECONDARY_PACKETS
-    };
-    let mut table = Table::default();
-    stage.add_to(&mut table, rules);
-    table.add_set(INTERFACES, Set::interfaces(ingress));
-    with_counters(table)
+    rules
 }

@@ -186,7 +186,7 @@ impl Inbound {
             Rule::new("to the range, by another interface")
                 .oifgroup_not(GROUP)
                 .inet_daddr(*range)
-                .goto(BY_NIC)
+                .jump(BY_NIC)
         });
         pipeline::RANGE_BY_NIC.add_to(table, dispatch.collect());
 

@@ -30,6 +30,8 @@ use crate::vxlan::PROBE_ADDRESS;
 
 const EXIT: &str = "exit";
 const HIDDEN: &str = "hidden";
+const LABEL: &str = "label";
+const BEFORE_DNAT: &str = "before-dnat";
 const VIPS: &str = "vips";
 const OTHERS: &str = "others";
 const DNS_PORT: u16 = 53;
@@ -72,28 +74,17 @@ impl Outbound {
                 .return_(),
         ];
         if inbound.is_gateway {
-            let mut origin = origin();
+            let from_overlay = Rule::new("from another host").mark(MARK_FROM_OVERLAY);
+            let mut origin = vec![from_overlay.jump(LABEL)];
+            table.add_chain(LABEL, label());
             if let Some(hidden) = &self.hidden {
                 origin.push(
-                    Rule::new("to this host, before DNAT")
+                    Rule::new("new, from the bridge")
                         .ct_state(state::NEW)
-                        .ct_label(FROM_OVERLAY)
-                        .fib_daddr_local()
                         .iifname(inbound.bridge.as_str())
-                        .jump(HIDDEN),
+                        .jump(BEFORE_DNAT),
                 );
-                // Ports that are published on all addresses of the host would answer there too.
-                for address in hidden.link_addresses() {
-                    origin.push(
-                        Rule::new(DropReason::NotExposed)
-                            .ct_state(state::NEW)
-                            .inet_daddr(address)
-                            .iifname(inbound.bridge.as_str())
-                            .ne(TH_DPORT, DNS_PORT)
-                            .fib_daddr_local()
-                            .drop_counted(Blame::Source),
-                    );
-                }
+                table.add_chain(BEFORE_DNAT, hidden.before_dnat());
                 exit.push(
                     Rule::new("to a port forward that matches any address")
                         .ct_state(state::NEW)
@@ -101,7 +92,7 @@ impl Outbound {
                         .jump(HIDDEN),
                 );
                 table.add_chain(HIDDEN, hidden.chain());
-                pipeline::HIDDEN_OUTPUT.add_to(table, dialling(inbound));
+                add_dialling(table, inbound);
             }
             pipeline::OVERLAY_LABEL.add_to(table, origin);
             exit.extend([
@@ -142,31 +133,29 @@ impl Outbound {
     }
 }
 
-fn origin() -> Vec<Rule> {
-    vec![
+/// Builds the chain for packets with the mark of the overlay.
+fn label() -> Chain {
+    Chain::regular([
         Rule::new("from another host")
-            .mark(MARK_FROM_OVERLAY)
             .ct_state(state::NEW | state::ESTABLISHED)
             .ct_original()
             .ct_label_set(FROM_OVERLAY)
             .build(),
         // A packet without a conntrack entry keeps the mark.
         Rule::new("clear the mark")
-            .mark(MARK_FROM_OVERLAY)
             .ct_state(state::NEW | state::ESTABLISHED | state::RELATED)
             .mark_set(0)
             .build(),
-    ]
+    ])
 }
 
-/// Returns the rules for what a hidden host sends from its bridge address.
-fn dialling(inbound: &Inbound) -> Vec<Rule> {
+/// Adds the rules for what a hidden host sends from its bridge address.
+fn add_dialling(table: &mut Table, inbound: &Inbound) {
     let mut rules = Vec::new();
-    for range in &inbound.ranges {
-        let ip = IpVersion::of(range.addr());
+    for ip in IpVersion::ALL {
         rules.extend([TCP, UDP].map(|protocol| {
             Rule::new(DropReason::NotExposed)
-                .inet_saddr(*range)
+                .nfproto(ip)
                 .ip_daddr_in(ip, &ip.name(OTHERS))
                 .l4proto(protocol)
                 .ct_state_not(state::ESTABLISHED | state::RELATED)
@@ -174,7 +163,9 @@ fn dialling(inbound: &Inbound) -> Vec<Rule> {
                 .drop()
         }));
     }
-    rules
+    let ranges = inbound.ranges.iter();
+    let from_range = ranges.map(|range| Rule::new("from the range").inet_saddr(*range));
+    pipeline::HIDDEN_OUTPUT.add_for(table, from_range, rules);
 }
 
 /// Returns the rules for packets that are forwarded to a NIC.
@@ -238,6 +229,21 @@ impl Hidden {
             rules.push(rule.in_set(destination(ip), &ip.name(VIPS)).return_());
         }
         rules
+    }
+
+    /// Builds the chain for new connections from the bridge, before DNAT hides where they lead.
+    fn before_dnat(&self) -> Chain {
+        let from_overlay = Rule::new("from another host to this one").ct_label(FROM_OVERLAY);
+        let mut rules = vec![from_overlay.fib_daddr_local().jump(HIDDEN)];
+        // Ports that are published on all addresses of the host would answer there too.
+        rules.extend(self.link_addresses().map(|address| {
+            Rule::new(DropReason::NotExposed)
+                .inet_daddr(address)
+                .ne(TH_DPORT, DNS_PORT)
+                .fib_daddr_local()
+                .drop_counted(Blame::Source)
+        }));
+        Chain::regular(rules)
     }
 
     /// Builds the chain that judges another host's connection by the address that it has dialled.

@@ -41,9 +41,8 @@
 //! **MSS.** A container's own guests, such as Docker in a pod, assume an MTU of 1500. A server that
 //! ICMP does not reach would keep sending them segments that the bridge cannot carry.
 //!
-//! **The first rule of `forward`.** With `br_netfilter`, bridged frames between containers traverse
-//! `forward` too. A container may use port 6783 like any other port. The chain `inbound` has no
-//! stage of its own, so that these frames pass only this one rule.
+//! **Bridged frames.** With `br_netfilter`, frames between containers traverse the hook `forward`
+//! too. They skip its stage, because a container may use port 6783 like any other port.
 
 use std::net::IpAddr;
 
@@ -66,6 +65,8 @@ const MESH_PORTS: [(u8, &str); 2] = [(TCP, MESH_TCP), (UDP, MESH_UDP)];
 const SOURCES: [(IpVersion, &str); 2] = [(IpVersion::V4, "sources4"), (IpVersion::V6, "sources6")];
 const TRUSTED: &str = "trusted";
 const PEER_PORTS: &str = "peer_ports";
+/// The chain that drops containers' packets with a loopback address.
+const LOOPBACK: &str = "loopback";
 /// The chain for packets from containers to this host.
 const CONTAINER: &str = "container";
 /// The chain for forwarded packets that checksum offload could turn into VXLAN.
@@ -99,7 +100,17 @@ pub(super) fn table(filter: &Filter) -> Table {
     pipeline::FILTER_PREROUTING.add_to(&mut table, prerouting(from_range));
     pipeline::FILTER_INPUT.add_to(&mut table, input(filter));
     let to_gateway = filter.inbound.add_gateway(&mut table);
-    pipeline::FILTER_FORWARD.add_to(&mut table, forward(filter, to_gateway));
+    let bridge = filter.inbound.bridge.as_str();
+    let not_between_containers = [
+        Rule::new("from elsewhere").iifname_not(bridge),
+        Rule::new("to elsewhere")
+            .oifgroup_not(GROUP)
+            .iifname(bridge),
+    ];
+    let forward = forward(filter, to_gateway);
+    pipeline::FILTER_FORWARD.add_for(&mut table, not_between_containers, forward);
+    let loopback = Rule::new(DropReason::LoopbackAddress).drop_counted(Blame::Source);
+    table.add_chain(LOOPBACK, Chain::regular([loopback]));
     table.add_chain(CONTAINER, container(filter));
     table.add_chain(inbound::CHAIN, filter.inbound.chain());
     filter.outbound.add_chains(&mut table, &filter.inbound);
@@ -142,12 +153,12 @@ fn prerouting(from_range: Vec<Rule>) -> Vec<Rule> {
     let rules = [IP_DADDR, IP_SADDR].map(|address| {
         // The first comparison with 127 ends the rule cheaply for most packets. It is repeated
         // after `nfproto`, because only there can `nft` print it as an IP address.
-        Rule::new(DropReason::LoopbackAddress)
+        Rule::new("a container's loopback address")
             .starts_with(address, [127])
             .nfproto(IpVersion::V4)
             .starts_with(address, [127])
             .iifgroup(GROUP)
-            .drop_counted(Blame::Source)
+            .jump(LOOPBACK)
     });
     rules.into_iter().chain(from_range).collect()
 }
@@ -234,10 +245,6 @@ fn container(filter: &Filter) -> Chain {
 fn forward(filter: &Filter, to_gateway: Option<Rule>) -> Vec<Rule> {
     let bridge = filter.inbound.bridge.as_str();
     let mut rules = vec![
-        Rule::new("between containers")
-            .oifgroup(GROUP)
-            .iifname(bridge)
-            .accept(),
         Rule::new("into the bridge")
             .oifname(bridge)
             .goto(inbound::CHAIN),

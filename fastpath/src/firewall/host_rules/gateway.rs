@@ -43,20 +43,17 @@ const TAKEN_TARGETS: &str = "taken-targets";
 const ADVERTISED: &str = "advertised";
 const GATEWAY: &str = "gateway";
 
-/// Adds the spoof checks of these ports to the table for secondary interfaces.
-pub(super) fn add_checks(mut table: Table, checks: &BTreeMap<String, SpoofCheck>) -> Table {
-    let mut rules = vec![Rule::new("Weft's own port").iifgroup(GROUP).accept()];
-    if !checks.is_empty() {
-        rules.extend(anti_spoofing::ingress_rules());
-        table
-            .chains
-            .extend(anti_spoofing::chains_without_dhcp_filter());
-        table.sets.extend(anti_spoofing::sets(checks));
+/// Adds the spoof checks of these ports to the table for secondary interfaces. Returns the rules
+/// that lead there.
+pub(super) fn add_checks(table: &mut Table, checks: &BTreeMap<String, SpoofCheck>) -> Vec<Rule> {
+    if checks.is_empty() {
+        return Vec::new();
     }
-    if let Some(chain) = table.chains.get_mut("prerouting") {
-        chain.rules.splice(..0, rules);
-    }
-    with_counters(table)
+    table
+        .chains
+        .extend(anti_spoofing::chains_without_dhcp_filter());
+    table.sets.extend(anti_spoofing::sets(checks));
+    anti_spoofing::ingress_rules().into()
 }
 
 /// Builds the table for the ports without one of these `checks`.
@@ -97,9 +94,10 @@ pub(crate) fn table(
     }
 
     let dispatch = Rule::new("unknown port")
+        .iifgroup_not(GROUP)
         .starts_with(IIFNAME, DOCKER_VETH)
         .iifname_not_in(KNOWN)
-        .goto(UNKNOWN);
+        .jump(UNKNOWN);
     // This lookup has a chain of its own, because its rule must not match ICMPv6: see `NDP_TARGET`.
     let advertised = Rule::new(DropReason::SpoofedNdp)
         .in_set(NDP_TARGET, TAKEN_TARGETS)

@@ -43,8 +43,8 @@ pub(super) fn input_rule() -> Rule {
         .drop()
 }
 
-/// Adds the rules to the `inet` table for secondary interfaces.
-pub(super) fn add_to(mut table: Table) -> Table {
+/// Adds the chain to the `inet` table for secondary interfaces. Returns the rule that leads there.
+pub(super) fn add_to(table: &mut Table) -> Rule {
     let rules = [
         Rule::new(DropReason::LinkLocal)
             .iifname_in(INTERFACES)
@@ -55,12 +55,8 @@ pub(super) fn add_to(mut table: Table) -> Table {
     ];
     table.add_chain(CHAIN, Chain::regular(rules));
 
-    let dispatch = Rule::new("link-local group address")
+    Rule::new("link-local group address")
         .iiftype_ether()
         .with(is_link_local)
-        .jump(CHAIN);
-    if let Some(chain) = table.chains.get_mut("prerouting") {
-        chain.rules.insert(0, dispatch);
-    }
-    table
+        .jump(CHAIN)
 }

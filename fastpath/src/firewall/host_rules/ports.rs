@@ -10,7 +10,7 @@
 //! never has more than twice the configured number of addresses.
 
 use weft_nftables::field::{ETHER_DADDR, ETHER_SADDR, IIFNAME};
-use weft_nftables::{Key, Limit, Rule, Set, Table};
+use weft_nftables::{Chain, Key, Limit, Rule, Set, Table};
 use weft_problem::DropReason;
 
 use super::{HostRules, PortLimits, anti_spoofing, delivery, dns, flood, link_local, uplinks};
@@ -19,6 +19,7 @@ use crate::drops::{Blame, DropExt as _, with_counters};
 use crate::names::{BridgeName, GROUP, HOST_VETH_PREFIX};
 use crate::pipeline::{self, MARK_FROM_OVERLAY};
 
+const OTHER_PORT: &str = "other-port";
 const NEWCOMERS: &str = "newcomers";
 const SENDERS: &str = "senders";
 
@@ -41,7 +42,8 @@ pub(super) fn table(bridge: &BridgeName, wanted: &HostRules) -> Table {
     let mut prerouting = Vec::new();
     let mut input = Vec::new();
     if wanted.local_ports.is_some() {
-        prerouting.extend(every_port(bridge, wanted.is_hidden));
+        prerouting.extend(every_port(bridge));
+        table.add_chain(OTHER_PORT, other_port(bridge, wanted.is_hidden));
     }
     // Frames from checked ports leave the chain here, so its later rules see only the others.
     prerouting.extend(anti_spoofing::ingress_rules());
@@ -69,29 +71,31 @@ pub(super) fn table(bridge: &BridgeName, wanted: &HostRules) -> Table {
     with_counters(table)
 }
 
-/// Returns the rules for every local port, with or without a spoof check.
-fn every_port(bridge: &BridgeName, is_hidden: bool) -> Vec<Rule> {
-    let [to_container, to_bridge] = anti_spoofing::shortcuts();
+/// Builds the chain for frames that are not from a container.
+fn other_port(bridge: &BridgeName, is_hidden: bool) -> Chain {
     // The IP stack forwards only frames for the host's MAC address. But it receives broadcasts, and
     // with `br_netfilter`, DNAT can divert any frame to it.
     let mut from_overlay = Rule::new("from another host");
     if !is_hidden {
         from_overlay = from_overlay.pkttype_host();
     }
+    let from_overlay = from_overlay.starts_with(IIFNAME, bridge.uplinks());
+    Chain::regular([from_overlay.mark_set(MARK_FROM_OVERLAY).build()])
+}
+
+/// Returns the rules for every local port, with or without a spoof check.
+fn every_port(bridge: &BridgeName) -> Vec<Rule> {
+    let [to_container, to_bridge] = anti_spoofing::shortcuts();
     vec![
-        from_overlay
-            .starts_with(IIFNAME, bridge.uplinks())
-            .mark_set(MARK_FROM_OVERLAY)
-            .build(),
         Rule::new("not a container port")
             .not_starts_with(IIFNAME, HOST_VETH_PREFIX)
-            .accept(),
+            .goto(OTHER_PORT),
         to_container,
         to_bridge,
         // An uplink gets this far if the bridge's name begins like that of a host veth.
         Rule::new("uplink")
             .starts_with(IIFNAME, bridge.uplinks())
-            .accept(),
+            .goto(OTHER_PORT),
         Rule::new("not a Weft interface")
             .iifgroup_not(GROUP)
             .accept(),

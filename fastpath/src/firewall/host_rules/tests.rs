@@ -324,7 +324,7 @@ fn another_range_or_bridge_is_another_masquerade() {
     other.masquerade = Some(Masquerade::new("10.64.0.0/12".parse().unwrap()));
     assert_eq!(
         lines(&other, &actual),
-        ["rules for packets: rewrite invalid/postrouting, masquerade/postrouting"]
+        ["rules for packets: rewrite invalid/postrouting-rules, masquerade/postrouting"]
     );
     let other: BridgeName = "other".parse().unwrap();
     assert_eq!(
