@@ -6,6 +6,7 @@
 //! namespace alive.
 
 mod gateway;
+mod settled;
 mod sole;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,6 +25,7 @@ use crate::link::io::observe::{self, Observed};
 use crate::names::{BridgeName, GATEWAY_BRIDGE, Role};
 use crate::vip::io::vip_mark;
 use gateway::GatewayPorts;
+use settled::Settled;
 use sole::SoleLinks;
 
 /// The index of `lo` in every namespace.
@@ -47,6 +49,7 @@ pub struct InterfaceDiscovery {
     namespaces: BTreeSet<i32>,
     gateway: GatewayPorts,
     sole: SoleLinks,
+    settled: Settled,
     /// Whether to scan again soon. The host gets no notification when an address is added inside a
     /// container.
     pub is_due: bool,
@@ -60,6 +63,7 @@ impl InterfaceDiscovery {
             namespaces: BTreeSet::new(),
             gateway: GatewayPorts::default(),
             sole: SoleLinks::default(),
+            settled: Settled::new(),
             is_due: false,
         })
     }
@@ -93,6 +97,8 @@ impl InterfaceDiscovery {
         };
         let veths = self.host_veths_by_namespace(&host);
         self.namespaces = veths.keys().copied().collect();
+        self.settled
+            .retain(|namespace, _| inside && veths.contains_key(namespace));
 
         let mut found = SecondaryInterfaces::default();
         let mut attached = BTreeSet::new();
@@ -125,7 +131,7 @@ impl InterfaceDiscovery {
                 .filter_map(|veth| self.gateway.port(&host, veth));
             let mut others: Vec<_> = pinned.map(SecondaryInterface::Bridged).collect();
             if let Some(networks) = &networks {
-                match addresses(&self.kernel, Some(namespace)).await {
+                match self.addresses_inside(&host, namespace, &veths).await {
                     Ok(addresses) => others.extend(self.others(&host, networks, &veths, addresses)),
                     Err(error) => {
                         let which = format!("any other interface ({error})");

@@ -316,6 +316,10 @@ async fn discover_interfaces(
 ) {
     let needs_addresses = needs_inner_addresses(fastpath, desired);
     let discovery = &mut fastpath.discovery;
+    // Only a resync sets `changed.resolved`.
+    if changed.resolved || changed.policies {
+        discovery.forget_addresses();
+    }
     // Each poll sets `changed.settings`.
     if changed.settings {
         discovery.watch_new_containers().await;
