@@ -82,6 +82,21 @@ pub enum TableChange {
     },
 }
 
+impl TableChange {
+    /// Whether the table has the same chains, sets and base chains afterwards.
+    pub(crate) fn keeps_structure(&self) -> bool {
+        match self {
+            Self::Add { .. } | Self::Remove { .. } => true,
+            Self::Rewrite { chains, .. } => chains.values().all(|chain| chain.base.is_none()),
+            Self::Create { .. }
+            | Self::Replace { .. }
+            | Self::Extend { .. }
+            | Self::Shrink { .. }
+            | Self::Delete { .. } => false,
+        }
+    }
+}
+
 impl fmt::Display for TableChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

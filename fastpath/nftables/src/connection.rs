@@ -128,8 +128,8 @@ impl Connection {
         state.table.as_ref()
     }
 
-    /// Reads the table and applies the changes that `plan` returns, until `plan` returns none.
-    /// Returns all applied changes.
+    /// Reads the table and applies the changes that `plan` returns, until `plan` returns none,
+    /// or has changed only elements and the rules of regular chains. Returns all applied changes.
     ///
     /// On a kernel without nf_tables this succeeds if no table is desired. The kernel handles
     /// netlink requests synchronously, so the call waits only if another process owns the table.
@@ -189,7 +189,13 @@ impl Connection {
                     for change in &changes {
                         tracing::debug!(%change, "changed the kernel");
                     }
+                    // Another plan would only confirm the copies, at the cost of the whole table.
+                    let is_final = changes.iter().all(TableChange::keeps_structure);
                     done.extend(changes);
+                    let is_current = |table: &&mut Self| matches!(table.is_unchanged(), Ok(true));
+                    if is_final && tables.iter().all(is_current) {
+                        return Ok(done);
+                    }
                 }
                 // Another process changed the table after we read it, or the result of our write is
                 // unknown.
