@@ -14,7 +14,7 @@
 //!
 //! A peer is `Away` at first, and whenever neither frames nor gossip reach it. Without applied
 //! policies or private networks, no peer is held. Fastpath does not pass the router, so it cannot
-//! be held.
+//! be held. Nor is a peer held at a start in a very large cluster, where every wait would time out.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -22,6 +22,7 @@ use std::time::{Duration, Instant};
 use weft_gossip::PeerName;
 use weft_sleeve::dataplane::Command;
 
+use crate::peers::entries::Endpoint;
 use crate::peers::network::Network;
 use crate::policy::PolicyEngine;
 use crate::policy::entries::PolicyState;
@@ -30,6 +31,8 @@ use crate::reconcile::UpdateTracker;
 /// The longest time for which a peer that is back stays held. A router then enforces the last
 /// policies that it had, as it does while it is cut off.
 const HOLD_LIMIT: Duration = Duration::from_secs(2);
+/// The most containers that a starting router indexes within that time, with some left for gossip.
+const MAX_CONTAINERS: usize = 50_000;
 
 /// A held peer that is back.
 #[derive(Debug)]
@@ -52,13 +55,20 @@ pub(super) struct HeldPeers {
     exchanges: u64,
     /// Whether there are rules that the peers could outdate.
     is_needed: bool,
+    /// Whether the saved records have more than [`MAX_CONTAINERS`].
+    is_large: bool,
     commands: Vec<Command>,
 }
 
 impl HeldPeers {
     /// Holds the peers that the previous run has saved.
     pub(super) fn new(network: &Network, policies: &PolicyEngine, now: Instant) -> Self {
-        let mut held = Self::default();
+        let records = network.mesh.records();
+        let containers = records.flat_map(|record| record.entries.encoded::<Endpoint>());
+        let mut held = Self {
+            is_large: containers.count() > MAX_CONTAINERS,
+            ..Self::default()
+        };
         let saved = network.mesh.records().map(|record| record.name).collect();
         held.peers_changed(&saved, network, policies, now);
         held
@@ -72,7 +82,8 @@ impl HeldPeers {
         policies: &PolicyEngine,
         now: Instant,
     ) {
-        let is_needed = policies.depends_on_peers();
+        let is_large_start = self.is_large && network.mesh.exchanges() == 0;
+        let is_needed = policies.depends_on_peers() && !is_large_start;
         if self.is_needed != is_needed {
             self.is_needed = is_needed;
             let peers = self.away.iter().chain(self.returning.keys());
