@@ -4,16 +4,21 @@
 
 use std::cmp::Reverse;
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{UnixListener, UnixStream};
+use tokio::time::Instant;
 use weft_api::{DNS_FRAME_LIMIT, DnsQuestion, DnsVerdict};
 
 use super::serve::{awaits_names, reply};
 use super::{PAUSE, Shared, upstream};
 use crate::{Reply, Transport};
+
+/// How long the host's resolvers are remembered. Docker reads them only when a container starts.
+const RESOLVERS_LIFETIME: Duration = Duration::from_secs(1);
 
 /// Serves the plugin's connections. Never returns.
 pub(super) async fn serve(listener: &UnixListener, shared: &Arc<Shared>) {
@@ -28,6 +33,8 @@ pub(super) async fn serve(listener: &UnixListener, shared: &Arc<Shared>) {
 
 async fn serve_connection(stream: UnixStream, shared: Arc<Shared>) -> io::Result<()> {
     let mut stream = BufReader::new(stream);
+    let mut resolvers = upstream::resolvers();
+    let mut read_at = Instant::now();
     loop {
         let length = stream.read_u32().await?;
         if length > DNS_FRAME_LIMIT {
@@ -36,12 +43,16 @@ async fn serve_connection(stream: UnixStream, shared: Arc<Shared>) -> io::Result
         let mut frame = vec![0; length as usize];
         stream.read_exact(&mut frame).await?;
         let question = DnsQuestion::decode(&frame).ok_or(io::ErrorKind::InvalidData)?;
-        let verdict = judge(&shared, &question);
+        if read_at.elapsed() > RESOLVERS_LIFETIME {
+            resolvers = upstream::resolvers();
+            read_at = Instant::now();
+        }
+        let verdict = judge(&shared, &question, &resolvers);
         stream.write_all(&verdict.encode()).await?;
     }
 }
 
-fn judge(shared: &Shared, question: &DnsQuestion<'_>) -> DnsVerdict {
+fn judge(shared: &Shared, question: &DnsQuestion<'_>, resolvers: &[SocketAddr]) -> DnsVerdict {
     // Until Docker has described a container, only the endpoint that joined last has all networks.
     let addresses = question.addresses.iter().copied().map(IpAddr::V4);
     let known = addresses.filter_map(|address| {
@@ -67,7 +78,7 @@ fn judge(shared: &Shared, question: &DnsQuestion<'_>) -> DnsVerdict {
         Reply::Ignore => DnsVerdict::Restricted,
         Reply::Forward => {
             let is_allowed = |resolver| shared.clients().may_forward(sender, resolver, transport);
-            if upstream::resolvers().into_iter().all(is_allowed) {
+            if resolvers.iter().copied().all(is_allowed) {
                 DnsVerdict::Foreign
             } else {
                 DnsVerdict::Restricted
