@@ -114,7 +114,8 @@ pub(crate) fn compare_on_docker_hosts(rounds: usize) -> Result<()> {
     Ok(())
 }
 
-fn print_rows(stages: [&Stage; 2], rounds: usize) -> Result<()> {
+/// Prints the rate and the CPU time of each load on two stages.
+pub(crate) fn print_rows(stages: [&Stage; 2], rounds: usize) -> Result<()> {
     for load in LOADS {
         let [rates, times] = Pairs::take_several(rounds, |side| load.sample(stages[side]))?;
         row(&format!("{}, requests", load.name), "s", &rates);
@@ -124,17 +125,26 @@ fn print_rows(stages: [&Stage; 2], rounds: usize) -> Result<()> {
 }
 
 fn build_on_docker_hosts(system: System, has_cache: bool) -> Result<Stage> {
+    let stage = system.build(with_docker_rules(has_cache)?)?;
+    if matches!(system, System::Fastpath | System::Sleeve) {
+        enforce(&stage, 1)?;
+    }
+    serve_warm(stage)
+}
+
+/// Returns hosts with rules like Docker's, whose routers will have the flow cache or not.
+pub(crate) fn with_docker_rules(has_cache: bool) -> Result<Stage> {
     let mut stage = Stage::new()?;
     stage.add_docker_rules()?;
     for host in &mut stage.hosts {
         host.set_environment("WEFT_FLOW_CACHE", &has_cache.to_string());
     }
-    let stage = system.build(stage)?;
-    if matches!(system, System::Fastpath | System::Sleeve) {
-        enforce(&stage, 1)?;
-    }
+    Ok(stage)
+}
+
+/// Starts the servers, and loads them for the second after which the flow cache serves them.
+pub(crate) fn serve_warm(stage: Stage) -> Result<Stage> {
     let stage = serve(stage, "")?;
-    // The cache serves a container only once it has been busy for a second.
     LOADS[0].sample(&stage)?;
     Ok(stage)
 }

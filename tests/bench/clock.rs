@@ -11,7 +11,9 @@ use crate::samples::Pairs;
 use crate::stage::{Cable, Stage};
 use crate::system::{System, cipher, nebula_version};
 use crate::traffic::{self, Measure};
-use crate::{Settings, applications, commands, datagrams, full_node, pods, say, sites, threads};
+use crate::{
+    Settings, applications, commands, datagrams, full_node, pods, say, services, sites, threads,
+};
 
 const ROUNDS: usize = 12;
 const STREAM: Duration = Duration::from_millis(180);
@@ -41,6 +43,7 @@ pub(crate) fn run(settings: &Settings) -> Result<()> {
         "sites",
         "applications",
         "applications-docker",
+        "services",
         "full-node",
         "cni",
         "commands",
@@ -68,6 +71,9 @@ pub(crate) fn run(settings: &Settings) -> Result<()> {
     }
     if settings.wants("applications-docker") {
         applications::compare_on_docker_hosts(rounds.div_ceil(2))?;
+    }
+    if settings.wants("services") {
+        services::compare(rounds.div_ceil(2))?;
     }
     if settings.wants("full-node") {
         full_node::compare(rounds.div_ceil(3))?;

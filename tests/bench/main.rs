@@ -5,7 +5,8 @@
 //! Four commands use them:
 //!
 //! - `clock` compares samples that were taken one after the other: `clock.rs`, `applications.rs`,
-//!   `commands.rs`, `datagrams.rs`, `full_node.rs`, `pods.rs`, `sites.rs`, `threads.rs`.
+//!   `commands.rs`, `datagrams.rs`, `full_node.rs`, `pods.rs`, `services.rs`, `sites.rs`,
+//!   `threads.rs`.
 //! - `instructions` runs `count` in emulated machines, and compares with the repository.
 //! - `count` takes samples where the clock counts instructions. Both are in `instructions.rs`.
 //! - `internet` measures over lossy, high-latency links: `internet.rs`.
@@ -19,6 +20,7 @@ mod instructions;
 mod internet;
 mod pods;
 mod samples;
+mod services;
 mod sites;
 mod stage;
 mod system;
