@@ -41,8 +41,14 @@ spec:
       restartPolicy: Never
       hostNetwork: true
       automountServiceAccountToken: false
-      tolerations: [{operator: Exists}]
-      nodeSelector: {{ include "weft.texts" (default dict .Values.nodeSelector) }}
+      tolerations:
+        - {operator: Exists, effect: NoSchedule}
+        - {operator: Exists, effect: NoExecute, tolerationSeconds: 120}
+      {{- if kindIs "map" .Values.nodeSelector }}
+      nodeSelector: {{ include "weft.texts" .Values.nodeSelector }}
+      {{- else }}
+      nodeSelector: {kubernetes.io/os: linux}
+      {{- end }}
       affinity: {{ toJson (pick (default dict .Values.affinity) "nodeAffinity") }}
       imagePullSecrets: {{ toJson (default list .Values.imagePullSecrets) }}
       containers:
