@@ -33,6 +33,8 @@ use crate::reconcile::UpdateTracker;
 const HOLD_LIMIT: Duration = Duration::from_secs(2);
 /// The most containers that a starting router indexes within that time, with some left for gossip.
 const MAX_CONTAINERS: usize = 50_000;
+/// How long such a start may take. A peer that returns later meets a router that can catch up.
+const LARGE_START: Duration = Duration::from_secs(20);
 
 /// A held peer that is back.
 #[derive(Debug)]
@@ -55,8 +57,8 @@ pub(super) struct HeldPeers {
     exchanges: u64,
     /// Whether there are rules that the peers could outdate.
     is_needed: bool,
-    /// Whether the saved records have more than [`MAX_CONTAINERS`].
-    is_large: bool,
+    /// When [`LARGE_START`] ends, if the saved records have more than [`MAX_CONTAINERS`].
+    large_start: Option<Instant>,
     commands: Vec<Command>,
 }
 
@@ -66,7 +68,7 @@ impl HeldPeers {
         let records = network.mesh.records();
         let containers = records.flat_map(|record| record.entries.encoded::<Endpoint>());
         let mut held = Self {
-            is_large: containers.count() > MAX_CONTAINERS,
+            large_start: (containers.count() > MAX_CONTAINERS).then(|| now + LARGE_START),
             ..Self::default()
         };
         let saved = network.mesh.records().map(|record| record.name).collect();
@@ -82,8 +84,9 @@ impl HeldPeers {
         policies: &PolicyEngine,
         now: Instant,
     ) {
-        let is_large_start = self.is_large && network.mesh.exchanges() == 0;
-        let is_needed = policies.depends_on_peers() && !is_large_start;
+        self.large_start
+            .take_if(|end| *end <= now || network.mesh.exchanges() > 0);
+        let is_needed = policies.depends_on_peers() && self.large_start.is_none();
         if self.is_needed != is_needed {
             self.is_needed = is_needed;
             let peers = self.away.iter().chain(self.returning.keys());
@@ -168,7 +171,8 @@ impl HeldPeers {
     }
 
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
-        self.returning.values().map(|back| back.deadline).min()
+        let deadlines = self.returning.values().map(|back| back.deadline);
+        deadlines.chain(self.large_start).min()
     }
 }
 
