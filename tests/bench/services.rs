@@ -27,6 +27,8 @@ pub(crate) fn compare(rounds: usize) -> Result<()> {
 fn behind_dnat(has_cache: bool) -> Result<Stage> {
     let mut stage = System::Fastpath.build(with_docker_rules(has_cache)?)?;
     enforce(&stage, 1)?;
+    // This gives the client its default route.
+    stage.hosts[0].expect(&["expose"])?;
     let server = stage.containers[1].address();
     let rule = format!("nft add rule ip docker in ip daddr {SERVICE} dnat to {server}");
     run(&stage.hosts[0], &rule, "")?;
