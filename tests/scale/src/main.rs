@@ -14,6 +14,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use weft_gossip::sim::{Sim, measurements};
+// Cargo looks here for the users of the dev-dependencies, even if it does not build the benchmark.
+#[cfg(test)]
+use {
+    axum as _, etherparse as _, flate2 as _, weft_schema as _, weft_sleeve as _, weft_testbed as _,
+};
 
 #[global_allocator]
 static ALLOCATOR: sys::Counting = sys::Counting;
