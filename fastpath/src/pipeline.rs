@@ -54,11 +54,11 @@ pub struct BaseChain {
     pub stages: &'static [Stage],
 }
 
-/// A chain by which a base chain enters the rules of one feature. The `ruleset` module says more.
+/// The place at which a base chain enters the rules of one feature. The `ruleset` module says more.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Stage {
     pub(crate) table: OwnTable,
-    /// The chain's name in the kernel. Up to a slash, it is the prefix of the feature's part.
+    /// Its name, and that of its chain. Up to a slash, it is the prefix of the feature's part.
     pub name: &'static str,
     /// What it does.
     pub summary: &'static str,

@@ -21,9 +21,9 @@ use crate::uapi::{
 };
 use crate::wire::Attributes;
 
-/// Maximum number of read-and-apply rounds before [`Connection::converge`] gives up. Success takes
-/// a last round that finds nothing to change, and a plan may need two rounds, so this allows for
-/// two failed or reverted writes.
+/// Maximum number of read-and-apply rounds before [`Connection::converge`] gives up. Success may
+/// take a last round that finds nothing to change, and a plan may need two rounds, so this allows
+/// for two failed or reverted writes.
 const ROUNDS: usize = 5;
 /// `NFT_TABLE_F_OWNER` (Linux 5.12): only one socket can change the table, which is deleted when
 /// that socket closes.

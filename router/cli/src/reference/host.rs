@@ -18,8 +18,8 @@ the bridge `weft`.
 
 ## nftables
 
-The base chains and the stages to which they jump, in the order in which a packet meets them. The
-kernel runs all `nat` chains of a hook together, at priority -100 or 100.
+The base chains and their stages, in the order in which a packet meets them. The comment of each
+jump names its stage. The kernel runs all `nat` chains of a hook together, at priority -100 or 100.
 
 | Table | Hook | Type | Priority | Stage | What it does |
 |---|---|---|--:|---|---|
