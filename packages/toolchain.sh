@@ -60,10 +60,14 @@ flags="$flags --remap-path-prefix=${CARGO_HOME:-$HOME/.cargo}=/cargo"
 # needs.
 export RUSTFLAGS="$flags -C link-arg=$work/lib/static.o -C link-arg=-Wl,-u,__nss_configure_lookup"
 
+# The linker warns of each function that may load an NSS module, which static.c prevents.
+export CARGO_BUILD_WARNINGS=allow
+
 # A trial link, because the real one comes after minutes of compiling. Another distribution's
 # libpcap may need more libraries. `pcap_create` refers to every capture backend.
 # shellcheck disable=SC2086 # Cargo splits the flags in the same way
-if ! rustc - --target "$triple" $RUSTFLAGS -L "$work/lib" -l pcap -o "$work/trial" <<'RUST'
+if ! rustc - --target "$triple" $RUSTFLAGS -A linker_messages -L "$work/lib" -l pcap \
+  -o "$work/trial" <<'RUST'
 unsafe extern "C" { fn pcap_create(); }
 fn main() { unsafe { pcap_create() } }
 RUST
