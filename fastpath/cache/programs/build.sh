@@ -40,8 +40,10 @@ fi
 
 # The target has no prebuilt `core`, and building that is an unstable feature. By default, the
 # linker would leave calls to `memset`, which goes byte by byte.
-RUSTC=$rust/bin/rustc RUSTC_BOOTSTRAP=1 PATH=$linker/bin:$PATH \
-  RUSTFLAGS="-D warnings -C target-cpu=v3 -C link-arg=--disable-expand-memcpy-in-order" \
+flags="-D warnings -C target-cpu=v3 -C link-arg=--disable-expand-memcpy-in-order"
+# Without CAP_PERFMON, Linux 6.12 refuses to write a number over half of a pointer on the stack.
+flags+=" -C link-arg=--llvm-args=--no-stack-slot-sharing"
+RUSTC=$rust/bin/rustc RUSTC_BOOTSTRAP=1 PATH=$linker/bin:$PATH RUSTFLAGS=$flags \
   "$rust/bin/cargo" build --quiet --locked --release --ignore-rust-version \
   --target bpfel-unknown-none -Z build-std=core --target-dir "$target"
 object=$target/bpfel-unknown-none/release/weft-cache-programs
