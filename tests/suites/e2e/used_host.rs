@@ -79,7 +79,7 @@ fn run(seed: u64) -> Result<()> {
             probes: Probes::record(&lab)?,
             lab,
             web: None,
-            errors: 0,
+            claimed: Vec::new(),
             covering: draw.early_route.into_iter().collect(),
         };
         let mut faults = Vec::new();
@@ -120,8 +120,8 @@ struct Trial<'a> {
     probes: Probes,
     /// The address and the server of the host's container.
     web: Option<(Ipv4Addr, Echo)>,
-    /// How many routes cost traffic.
-    errors: usize,
+    /// The addresses of a container that the neighbour has claimed by a route.
+    claimed: Vec<IpAddr>,
     covering: Vec<Covering>,
 }
 
@@ -191,7 +191,14 @@ impl Trial<'_> {
             ))?;
             let problems = routes::problems(host)?;
             let errors = problems.iter().filter(|one| one.is_error());
-            ensure!(errors.count() == self.errors, "{problems:#?}");
+            let mut lost = 0;
+            for address in &self.claimed {
+                let ping = host.run(&format!("ping -c 1 -W 0.3 {address}"), "")?;
+                lost += usize::from(ping.code != 0);
+            }
+            ensure!(errors.count() == lost, "{lost} are lost: {problems:#?}");
+            // Only the rule that precedes a VPN's can beat such a route.
+            ensure!(lost == self.claimed.len() || self.lab.draw.equipment.has_vpn);
             let covering = [self.range()?.to_string(), "10.0.0.0/8".to_owned()];
             let warns = problems.iter().any(|one| covering.contains(&one.subject));
             ensure!(!warns, "{problems:#?}");
@@ -332,11 +339,11 @@ impl Trial<'_> {
             (format!("fd00:77::{db}").parse()?, "ra"),
         ] {
             self.lab.route_to_neighbour(address, protocol)?;
+            self.claimed.push(address);
             for client in ["host", "guest"] {
                 self.probes.expect(client, (address, ECHO_PORT), false);
             }
         }
-        self.errors = 2;
         Ok(())
     }
 
