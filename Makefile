@@ -328,6 +328,12 @@ e2e-kernel: tested
 	@tests/scripts/setup.sh kernels
 	@tests/kernels/e2e.sh $(DEBIAN)
 
+### the flow cache's programs on the kernel of Debian 13, whose verifier is stricter than later ones
+e2e-verifier: tested
+	@tests/scripts/setup.sh kernels
+	$(RUN_TESTS) --config 'target.$(HOST).runner = ["$(CURDIR)/tests/kernels/run.sh", "13"]' \
+	  --test=cache -- --test-threads=1 programs::
+
 # BEFORE=weft.deb: upgrades from this package, and not from that of the baseline.
 ### the Debian package, the archive and a rebooting gateway, on a fresh Debian in a virtual machine
 e2e-package: tested
