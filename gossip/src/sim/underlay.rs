@@ -428,7 +428,12 @@ impl Underlay {
     /// typed, as that of the first host is, or be seen by a host that it dials over the internet.
     pub fn can_learn_public(&self, node: NodeId) -> bool {
         let can_be_dialled = |other| self.route(node, self.public(other)).is_some();
-        node == 0 || (0..self.machines.len()).any(can_be_dialled)
+        let is_typed = |&(from, address): &(NodeId, IpAddr)| {
+            address == self.public(node) && self.route(from, address).is_some()
+        };
+        node == 0
+            || self.targets.iter().any(is_typed)
+            || (0..self.machines.len()).any(can_be_dialled)
     }
 
     /// The best network over which one of two hosts can dial the other. A named one goes first.
