@@ -10,7 +10,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use ipnet::Ipv4Net;
+use ipnet::{IpNet, Ipv4Net};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
@@ -195,6 +195,9 @@ impl Trial<'_> {
             for address in &self.claimed {
                 let ping = host.run(&format!("ping -c 1 -W 0.3 {address}"), "")?;
                 lost += usize::from(ping.code != 0);
+                let route = IpNet::from(*address).to_string();
+                let is_named = problems.iter().any(|one| one.subject == route);
+                ensure!(is_named, "nothing names {route}: {problems:#?}");
             }
             ensure!(errors.count() == lost, "{lost} are lost: {problems:#?}");
             // Only the rule that precedes a VPN's can beat such a route.
