@@ -58,7 +58,7 @@ pub struct BaseChain {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Stage {
     pub(crate) table: OwnTable,
-    /// Its name, and that of its chain. Up to a slash, it is the prefix of the feature's part.
+    /// The name of the stage and of its chain. It starts with the prefix of the feature's part.
     pub name: &'static str,
     /// What it does.
     pub summary: &'static str,
@@ -327,7 +327,7 @@ impl OwnTable {
     }
 }
 
-/// How the name of the chain ends that has the rules of [`Stage::add_for`].
+/// The name suffix of the chain that holds the rules of [`Stage::add_for`].
 pub(crate) const CONDITIONAL: &str = "-rules";
 
 impl Stage {

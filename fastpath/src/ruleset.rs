@@ -21,7 +21,7 @@ use weft_nftables::{Chain, Expression, Rule, Table, TableChange};
 
 use crate::pipeline::{BaseChain, CONDITIONAL, MARK_JUDGED, OwnTable, Stage};
 
-/// In a base chain, the comment of each jump is this, and the name of its stage.
+/// The prefix of a jump's comment in a base chain. The name of the stage follows it.
 const CALL: &str = "stage ";
 
 /// Returns the changes that give the table in the kernel these parts. Each is named by any of its

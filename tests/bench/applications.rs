@@ -142,7 +142,7 @@ pub(crate) fn with_docker_rules(has_cache: bool) -> Result<Stage> {
     Ok(stage)
 }
 
-/// Starts the servers, and loads them for the second after which the flow cache serves them.
+/// Starts the servers, and warms up the flow cache with one second of load.
 pub(crate) fn serve_warm(stage: Stage) -> Result<Stage> {
     let stage = serve(stage, "")?;
     LOADS[0].sample(&stage)?;

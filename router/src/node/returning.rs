@@ -31,7 +31,7 @@ use crate::reconcile::UpdateTracker;
 /// The longest time for which a peer that is back stays held. A router then enforces the last
 /// policies that it had, as it does while it is cut off.
 const HOLD_LIMIT: Duration = Duration::from_secs(2);
-/// The most containers that a starting router indexes within that time, with some left for gossip.
+/// An estimate of the most containers that a starting router can catch up on within that limit.
 const MAX_CONTAINERS: usize = 50_000;
 /// How long such a start may take. A peer that returns later meets a router that can catch up.
 const LARGE_START: Duration = Duration::from_secs(20);

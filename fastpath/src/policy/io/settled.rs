@@ -1,6 +1,6 @@
-//! Remembers the addresses inside containers whose host veths have not changed for a while.
+//! Caches the addresses inside containers whose host veths have not changed recently.
 //!
-//! Each start of a Docker container takes a scan, which would otherwise look into all the others.
+//! Every Docker start triggers a scan, which would otherwise dump the addresses of every container.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
