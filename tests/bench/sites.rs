@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 
 use crate::clock::{heading, row};
 use crate::samples::Pairs;
-use crate::stage::Stage;
+use crate::stage::{Cable, Stage};
 use crate::system::System;
 use crate::traffic;
 
@@ -18,6 +18,7 @@ pub(crate) fn compare(rounds: usize) -> Result<()> {
     let nebula = build(System::Nebula)?;
     // With fewer streams, TCP's window bounds the rate on a line without loss.
     let relayed = Stage::behind_gateways(ONE_WAY)?;
+    set_line(&relayed, 0)?;
     compare_line("behind gateways", [&relayed, &nebula], 8, rounds)?;
     drop(relayed);
 
@@ -53,5 +54,8 @@ fn build(system: System) -> Result<Stage> {
 fn set_line(stage: &Stage, lost_per_mille: u32) -> Result<()> {
     let wan = stage.wan.as_ref().context("the hosts are on one cable")?;
     wan.set_distance(ONE_WAY, lost_per_mille);
-    Ok(())
+    wan.outrank_routers();
+    // Only the line carries single packets. Emulating that on the LANs too would take CPU time, and
+    // only from the system whose traffic crosses them.
+    stage.set_cable(Cable::Whole)
 }

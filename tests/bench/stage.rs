@@ -139,9 +139,10 @@ impl Stage {
             "tso on gro off"
         };
         for host in &self.hosts {
+            let nic = format!("eth{}", host.address().octets()[2]);
             host.netns()
-                .ip(&format!("link set dev eth0 gso_max_segs {segments}"))?;
-            run(host, &format!("ethtool -K eth0 {features}"), "")?;
+                .ip(&format!("link set dev {nic} gso_max_segs {segments}"))?;
+            run(host, &format!("ethtool -K {nic} {features}"), "")?;
         }
         Ok(())
     }

@@ -71,6 +71,14 @@ pub(crate) fn raise_thread_priority() {
     unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, -15) };
 }
 
+/// Lets a thread preempt the real-time threads of routers, if permitted. If it is not, they have
+/// none.
+pub(crate) fn outrank_routers(thread: libc::pid_t) {
+    let parameters = libc::sched_param { sched_priority: 50 };
+    // SAFETY: the call gets a valid `sched_param`, and keeps no pointer to it.
+    unsafe { libc::sched_setscheduler(thread, libc::SCHED_FIFO, &raw const parameters) };
+}
+
 /// Lets this process open as many descriptors as its hard limit allows.
 pub fn raise_descriptor_limit() {
     let mut limit = libc::rlimit {

@@ -14,10 +14,11 @@ mod internet;
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::process::Command;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use nix::unistd::{Pid, gettid};
 
 use crate::fabric::Fabric;
 use crate::host::{Host, settle};
@@ -35,6 +36,7 @@ pub struct Wan {
     netns: Netns,
     conditions: Arc<Mutex<Conditions>>,
     edges: Mutex<Edges>,
+    forwarder_thread: Pid,
     _forwarder: Background<()>,
 }
 
@@ -87,17 +89,28 @@ impl Wan {
         }
         let conditions = Arc::default();
         let shared = Arc::clone(&conditions);
+        let (started, thread) = mpsc::channel();
         let forwarder = Background::start(|stop| {
-            std::thread::spawn(move || internet::carry(device, &shared, &stop))
+            std::thread::spawn(move || {
+                started.send(gettid())?;
+                internet::carry(device, &shared, &stop)
+            })
         });
         let wan = Self {
             netns,
             conditions,
             edges: Mutex::new(Edges::new(sites)),
+            forwarder_thread: thread.recv()?,
             _forwarder: forwarder,
         };
         wan.change(|_| {})?;
         Ok(wan)
+    }
+
+    /// Keeps busy routers from delaying the thread that emulates the internet, which can then take
+    /// a whole CPU from them. A benchmark that saturates the machine needs this.
+    pub fn outrank_routers(&self) {
+        sys::outrank_routers(self.forwarder_thread.as_raw());
     }
 
     /// Allows into each site only UDP to these ports and replies to its own connections.
