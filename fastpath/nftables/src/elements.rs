@@ -73,21 +73,24 @@ impl Elements {
         addresses.chain(self.others.iter().cloned())
     }
 
-    /// Returns the elements that `other` lacks.
-    pub fn difference(&self, other: &Self) -> Self {
-        // A shortcut for an unchanged clone: it shares the `Arc`, which compares pointers first.
+    /// Returns the elements to remove and those to add, so that the set equals `other`. `None` if
+    /// it does already.
+    pub fn changes_to(&self, other: &Self) -> Option<(Self, Self)> {
+        // An unchanged clone shares the `Arc`, which compares pointers first.
         if self == other {
-            return Self::default();
+            return None;
         }
-        let bitmaps = self
-            .addresses
-            .iter()
-            .map(|(first, bitmap)| (*first, bitmap & !other.bitmap(*first)));
-        let addresses = bitmaps.filter(|(_, bitmap)| *bitmap != 0).collect();
-        Self {
-            addresses: Arc::new(addresses),
-            others: Arc::new(&*self.others - &*other.others),
-        }
+        let changed = self.others.symmetric_difference(&other.others).cloned();
+        let (removed, added) = changed.partition(|element| self.others.contains(element));
+        let only_in = |one: &Self, other: &Self, others| {
+            let bitmaps = one.addresses.iter();
+            let bitmaps = bitmaps.map(|(first, bitmap)| (*first, bitmap & !other.bitmap(*first)));
+            Self {
+                addresses: Arc::new(bitmaps.filter(|(_, bitmap)| *bitmap != 0).collect()),
+                others: Arc::new(others),
+            }
+        };
+        Some((only_in(self, other, removed), only_in(other, self, added)))
     }
 
     fn bitmap(&self, first: IpAddr) -> u128 {
@@ -210,7 +213,9 @@ mod tests {
                 prop_assert!(elements.iter().eq(model.iter().cloned()));
                 prop_assert_eq!(&elements, &Elements::from_iter(model.clone()));
                 let added = Elements::from_iter(&model - &model_before);
-                prop_assert_eq!(elements.difference(&before), added);
+                let removed = Elements::from_iter(&model_before - &model);
+                let changes = (model != model_before).then_some((removed, added));
+                prop_assert_eq!(before.changes_to(&elements), changes);
                 prop_assert_eq!(elements.is_empty(), model.is_empty());
             }
         }

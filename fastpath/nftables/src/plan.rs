@@ -232,22 +232,22 @@ impl Table {
             let Some(actual) = self.sets.get(name).filter(|actual| !actual.is_dynamic()) else {
                 continue;
             };
-            let set = name.clone();
+            let Some((removed, added)) = actual.elements.changes_to(&desired.elements) else {
+                continue;
+            };
             // Removals come first, because the key of a map element may return with another value.
-            let elements = actual.elements.difference(&desired.elements);
-            if !elements.is_empty() {
+            if !removed.is_empty() {
                 changes.push(TableChange::Remove {
                     what,
-                    set: set.clone(),
-                    elements,
+                    set: name.clone(),
+                    elements: removed,
                 });
             }
-            let elements = desired.elements.difference(&actual.elements);
-            if !elements.is_empty() {
+            if !added.is_empty() {
                 changes.push(TableChange::Add {
                     what,
-                    set,
-                    elements,
+                    set: name.clone(),
+                    elements: added,
                 });
             }
         }
