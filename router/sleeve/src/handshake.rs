@@ -329,6 +329,13 @@ impl Handshakes {
         self.attempts.values().map(|attempt| attempt.next).min()
     }
 
+    /// Whether so few initiations await their response that another burst would not queue up.
+    pub fn has_room(&self, now: Instant) -> bool {
+        let attempts = self.attempts.values();
+        let awaited = attempts.filter(|attempt| attempt.sent.is_some() && now < attempt.next);
+        awaited.count() < BURST
+    }
+
     /// Sends the initiations that have been due longest. Any others stay due.
     pub fn handle_timeout(&mut self, now: Instant) {
         let due = self

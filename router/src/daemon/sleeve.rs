@@ -16,8 +16,8 @@ use crate::node::Node;
 
 /// How long [`resume`] may take for each peer: about as long as it takes to index its containers.
 const TIME_PER_PEER: Duration = Duration::from_millis(4);
-/// The silence after which [`resume`] starts more handshakes. If all started at once, they would
-/// queue up, and their retries would overtake the responses.
+/// The silence after which [`resume`] starts more handshakes, although many are unanswered. If all
+/// started at once, they would queue up, and their retries would overtake the responses.
 const LULL: Duration = Duration::from_millis(3);
 /// The silence after which [`resume`] leaves the remaining peers to the control loop.
 const SILENCE: Duration = Duration::from_millis(250);
@@ -70,25 +70,28 @@ pub(super) async fn resume(
     events: &mut mpsc::Receiver<Event>,
 ) -> anyhow::Result<()> {
     let mut last_event = clock::now();
-    let limit = last_event + TIME_PER_PEER * u32::try_from(node.peers_to_resume())?;
+    let limit = last_event + TIME_PER_PEER * u32::try_from(node.peers_to_resume().count())?;
     loop {
         for command in node.resume_sleeve(clock::now()) {
             data.send(command)?;
         }
         let end = limit.min(last_event + SILENCE);
-        if node.peers_to_resume() == 0 || clock::now() >= end {
+        // The last peers get their handshakes last, so this search is short.
+        if node.peers_to_resume().next_back().is_none() || clock::now() >= end {
             return Ok(());
         }
 
         let mut batch = Vec::new();
         // A timeout leaves the batch empty.
         let _ = tokio::time::timeout(LULL, events.recv_many(&mut batch, usize::MAX)).await;
-        if batch.is_empty() {
-            node.start_handshakes(clock::now());
-        }
+        let is_lull = batch.is_empty();
         for event in batch {
             last_event = clock::now();
             node.handle_data(event, last_event);
+        }
+        // A response that is still queued must not be outdated by a retry.
+        if is_lull || (events.is_empty() && node.has_room_for_handshakes(clock::now())) {
+            node.start_handshakes(clock::now());
         }
     }
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use weft_fastpath::vip::Nics;
 use weft_fastpath::{PortId, UnderlayAddress};
-
+use weft_gossip::PeerName;
 use weft_sleeve::dataplane::Command;
 
 use super::Node;
@@ -104,9 +104,14 @@ impl Node {
         self.peers.network.forwarding.handshakes.handle_timeout(now);
     }
 
-    /// Returns the number of peers that wait for the first answer on a direct sleeve path.
-    pub(crate) fn peers_to_resume(&self) -> usize {
-        self.peers.network.forwarding.datapaths.count_untried()
+    /// Whether the peers have answered enough of the last burst for the next.
+    pub(crate) fn has_room_for_handshakes(&self, now: Instant) -> bool {
+        self.peers.network.forwarding.handshakes.has_room(now)
+    }
+
+    /// Returns the peers that wait for the first answer on a direct sleeve path.
+    pub(crate) fn peers_to_resume(&self) -> impl DoubleEndedIterator<Item = &PeerName> {
+        self.peers.network.forwarding.datapaths.untried()
     }
 
     /// Records that the kernel rules out fastpath for as long as this router runs.

@@ -442,12 +442,12 @@ impl Datapaths {
         self.peers.get(&name)
     }
 
-    /// Returns the number of peers that wait for the first answer on a direct sleeve path.
-    pub(crate) fn count_untried(&self) -> usize {
-        let paths = self.peers.values().filter_map(|peer| peer.paths.as_ref());
-        paths
-            .filter(|paths| paths.has_direct() && paths.is_untried())
-            .count()
+    /// Returns the peers with a direct sleeve path, if none of their paths has a result yet.
+    pub(crate) fn untried(&self) -> impl DoubleEndedIterator<Item = &PeerName> {
+        self.peers.iter().filter_map(|(name, peer)| {
+            let paths = peer.paths.as_ref()?;
+            (paths.has_direct() && paths.is_untried()).then_some(name)
+        })
     }
 
     /// Returns the local datapath configuration.

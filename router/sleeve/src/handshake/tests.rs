@@ -174,6 +174,24 @@ fn retries_rotate_through_the_paths_with_backoff() {
 }
 
 #[test]
+fn a_burst_leaves_room_for_the_next_after_a_response_or_a_timeout() {
+    let ([mut one, mut two], now) = pair();
+    want(&mut one, 1, &[Path::DIRECT], now);
+    let (initiation, _) = outputs(&mut one);
+    for peer in (2..=BURST).map(identity) {
+        one.want(peer.name(), *peer.noise_key(), vec![Path::DIRECT], now);
+    }
+    assert!(one.has_room(now), "only one has been sent");
+    one.handle_timeout(now);
+    assert!(!one.has_room(now));
+    assert!(one.has_room(now + FIRST_RETRY_DELAY));
+
+    assert_eq!(deliver(&mut two, &initiation, now), [Ok(())]);
+    assert_eq!(deliver(&mut one, &outputs(&mut two).0, now), [Ok(())]);
+    assert!(one.has_room(now));
+}
+
+#[test]
 fn a_handshake_that_is_under_way_takes_a_new_path_at_once() {
     let ([mut one, _], now) = pair();
     let (peer, relayed) = (
