@@ -537,10 +537,15 @@ fn lock_owner(lock: &Path) -> String {
 
 /// Reads a file; `None` if it does not exist.
 fn read(path: &Path) -> Result<Option<Vec<u8>>, StoreError> {
-    let mut bytes = Vec::new();
-    // An oversized file is read only in part, so it later fails the header's length check.
-    match File::open(path).and_then(|file| file.take(MAX_SIZE + 1).read_to_end(&mut bytes)) {
-        Ok(_) => Ok(Some(bytes)),
+    let read = |file: File| {
+        // An oversized file is read only in part, so it later fails the header's length check.
+        let length = file.metadata()?.len().min(MAX_SIZE + 1);
+        let mut bytes = Vec::with_capacity(usize::try_from(length).unwrap_or_default());
+        file.take(MAX_SIZE + 1).read_to_end(&mut bytes)?;
+        Ok(bytes)
+    };
+    match File::open(path).and_then(read) {
+        Ok(bytes) => Ok(Some(bytes)),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         Err(error) => Err(system("read", path)(error)),
     }
@@ -555,18 +560,21 @@ struct Unsealed {
 /// Reads a file and verifies its header. Returns the content or how the file is damaged; `None` if
 /// it does not exist.
 fn read_sealed(path: &Path) -> Result<Option<Result<Unsealed, Corruption>>, StoreError> {
-    let Some(file) = read(path)? else {
+    let Some(mut file) = read(path)? else {
         return Ok(None);
     };
     let writer = seal::writer(&file);
-    match unseal(&file) {
+    match unseal(&file).map(<[u8]>::len) {
         Err(Corruption::Format(_)) => Err(StoreError::Version {
             path: path.to_owned(),
             writer,
         }),
-        other => Ok(Some(other.map(|bytes| Unsealed {
-            bytes: bytes.to_vec(),
-            writer,
+        other => Ok(Some(other.map(|length| {
+            file.drain(..file.len() - length);
+            Unsealed {
+                bytes: file,
+                writer,
+            }
         }))),
     }
 }
