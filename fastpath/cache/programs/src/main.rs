@@ -22,7 +22,7 @@ use aya_ebpf::macros::{classifier, map};
 use aya_ebpf::maps::{Array, PerCpuArray, RingBuf};
 use aya_ebpf::programs::TcContext;
 
-use entry::{Counters, Exit, Place, Request, SAMPLING, SLOTS, Settings, Verdict, Watched};
+use entry::{Counters, Exit, Place, Request, SLOTS, Settings, Verdict, Watched};
 use packet::{Frame, Kind, OUTER, Packet, assign};
 use skb::Skb;
 use slot::Slot;
@@ -31,6 +31,12 @@ use slot::Slot;
 const NEXT: i32 = -1;
 /// How many packets each CPU can watch at once. A NIC's packets wait in a queue on their way.
 const WATCHES_OF_A_CPU: u32 = 16;
+/// Of the packets of a flow without an entry, one in this many is watched. So most short
+/// connections never pay for one.
+const FIRST_SAMPLING: u32 = 32;
+/// The token of a packet that has missed at the NIC, and so needs no lookup at the VXLAN device's
+/// port. That of a watch has the bit 0x8000.
+const MISSED: u32 = 0x4000;
 
 #[map]
 static SETTINGS: Array<Settings> = Array::with_max_entries(1, 0);
@@ -113,8 +119,13 @@ fn probe(context: TcContext) -> i32 {
 fn enter_bridge(skb: Skb) -> Option<i32> {
     let settings = SETTINGS.get(0)?;
     let port = skb.interface();
+    let has_missed = skb.token() == MISSED;
     let watch = take_watch(skb);
     skb.set_token(0);
+    if has_missed && port == settings.vxlan {
+        of_this_cpu(&COUNTERS, 0)?.misses += 1;
+        return None;
+    }
     if let Some(watch) = watch
         && watch.stage == Stage::FromNic
         && port == settings.vxlan
@@ -158,7 +169,12 @@ fn enter_host(skb: Skb) -> Option<i32> {
     if skb.is_decrypted(&mut scratch.ipsec) {
         return None;
     }
-    serve(skb, scratch, settings, Stage::FromNic)
+    let verdict = serve(skb, scratch, settings, Stage::FromNic);
+    // SYN, FIN and RST do not get here, so they vacate the port's entry too.
+    if verdict.is_none() && skb.token() == 0 && skb.mark() == 0 {
+        skb.set_token(MISSED);
+    }
+    verdict
 }
 
 /// Forwards the packet if it hits. Otherwise it may be watched, from this `stage` on.
@@ -169,7 +185,7 @@ fn serve(skb: Skb, scratch: &mut Scratch, settings: &Settings, stage: Stage) -> 
     }
     let slot = Slot::at(scratch.place.slot)?;
     if !slot.has(scratch.place.tag) {
-        if random().is_multiple_of(SAMPLING) {
+        if random().is_multiple_of(FIRST_SAMPLING) {
             watch(skb, scratch, settings, stage);
         }
         return None;
