@@ -17,7 +17,7 @@ mod skb;
 mod slot;
 
 use aya_ebpf::bindings::bpf_xfrm_state;
-use aya_ebpf::helpers::{bpf_get_prandom_u32, bpf_ktime_get_coarse_ns};
+use aya_ebpf::helpers::{bpf_get_prandom_u32, bpf_get_smp_processor_id, bpf_ktime_get_coarse_ns};
 use aya_ebpf::macros::{classifier, map};
 use aya_ebpf::maps::{Array, PerCpuArray, RingBuf};
 use aya_ebpf::programs::TcContext;
@@ -34,9 +34,6 @@ const WATCHES_OF_A_CPU: u32 = 16;
 /// Of the packets of a flow without an entry, one in this many is watched. So most short
 /// connections never pay for one.
 const FIRST_SAMPLING: u32 = 32;
-/// The token of a packet that has missed at the NIC, and so needs no lookup at the VXLAN device's
-/// port. That of a watch has the bit 0x8000.
-const MISSED: u32 = 0x4000;
 
 #[map]
 static SETTINGS: Array<Settings> = Array::with_max_entries(1, 0);
@@ -119,10 +116,12 @@ fn probe(context: TcContext) -> i32 {
 fn enter_bridge(skb: Skb) -> Option<i32> {
     let settings = SETTINGS.get(0)?;
     let port = skb.interface();
-    let has_missed = skb.token() == MISSED;
+    // The NIC's entry cannot learn from a packet that GRO has merged since, or that RPS has steered
+    // to another CPU. Only those need an entry at this port.
+    let has_missed = port == settings.vxlan && skb.gso_size() == 0 && skb.token() == missed_here();
     let watch = take_watch(skb);
     skb.set_token(0);
-    if has_missed && port == settings.vxlan {
+    if has_missed {
         of_this_cpu(&COUNTERS, 0)?.misses += 1;
         return None;
     }
@@ -172,7 +171,7 @@ fn enter_host(skb: Skb) -> Option<i32> {
     let verdict = serve(skb, scratch, settings, Stage::FromNic);
     // SYN, FIN and RST do not get here, so they vacate the port's entry too.
     if verdict.is_none() && skb.token() == 0 && skb.mark() == 0 {
-        skb.set_token(MISSED);
+        skb.set_token(missed_here());
     }
     verdict
 }
@@ -271,6 +270,15 @@ fn leave_host(skb: Skb) -> Option<()> {
         entry.learn_tunnel(&watch.watched, &key.ends, skb.interface(), &key.outer);
     }
     Some(())
+}
+
+/// Returns the token of a packet that has missed at a NIC on this CPU. It lacks the highest bit,
+/// which that of a watch has, and the four lowest, which the `gred` qdisc reads.
+#[inline(always)]
+fn missed_here() -> u32 {
+    // SAFETY: the helper has no arguments.
+    let cpu = unsafe { bpf_get_smp_processor_id() };
+    0x4000 | (cpu & 0x3ff) << 4
 }
 
 /// Removes a packet's token, and returns the watch that it stands for.
