@@ -24,8 +24,8 @@ pub const LIFETIME: u64 = 500_000_000;
 pub const LEASE: u64 = 5_000_000_000;
 /// How many packets a flow must have had to be worth a request. That many hits pay for one.
 pub const WORTHWHILE: u32 = 16;
-/// Of the packets that could teach an entry something, one in this many is watched.
-const SAMPLING: u32 = 8;
+/// Of the packets that could teach the cache something, one in this many is watched.
+pub const SAMPLING: u32 = 8;
 /// How many packets in a row are watched when an entry has ended.
 const ATTEMPTS: u32 = 4;
 

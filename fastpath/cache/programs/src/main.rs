@@ -22,8 +22,8 @@ use aya_ebpf::macros::{classifier, map};
 use aya_ebpf::maps::{Array, PerCpuArray, RingBuf};
 use aya_ebpf::programs::TcContext;
 
-use entry::{Counters, Exit, Place, Request, SLOTS, Settings, Verdict, Watched};
-use packet::{Frame, Kind, OUTER, Packet, assign};
+use entry::{Counters, Exit, Place, Request, SAMPLING, SLOTS, Settings, Verdict, Watched};
+use packet::{Frame, Kind, OUTER, Packet, TCP, assign};
 use skb::Skb;
 use slot::Slot;
 
@@ -31,9 +31,9 @@ use slot::Slot;
 const NEXT: i32 = -1;
 /// How many packets each CPU can watch at once. A NIC's packets wait in a queue on their way.
 const WATCHES_OF_A_CPU: u32 = 16;
-/// Of the packets of a flow without an entry, one in this many is watched. So most short
-/// connections never pay for one.
-const FIRST_SAMPLING: u32 = 32;
+/// Of the datagrams of a UDP flow without an entry, one in this many is watched. Such a flow has
+/// either very few or very many, unlike a TCP connection.
+const UDP_SAMPLING: u32 = 32;
 
 #[map]
 static SETTINGS: Array<Settings> = Array::with_max_entries(1, 0);
@@ -184,7 +184,8 @@ fn serve(skb: Skb, scratch: &mut Scratch, settings: &Settings, stage: Stage) -> 
     }
     let slot = Slot::at(scratch.place.slot)?;
     if !slot.has(scratch.place.tag) {
-        if random().is_multiple_of(FIRST_SAMPLING) {
+        let is_tcp = scratch.packet.key.ends.protocol == TCP;
+        if random().is_multiple_of(if is_tcp { SAMPLING } else { UDP_SAMPLING }) {
             watch(skb, scratch, settings, stage);
         }
         return None;

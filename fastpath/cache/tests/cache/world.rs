@@ -236,7 +236,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Sends enough packets for most new flows to be admitted.
+    /// Sends enough packets for an admission.
     pub(crate) fn chat(&self) -> Result<()> {
         (0..50).try_for_each(|_| self.echo(b"hello"))
     }
