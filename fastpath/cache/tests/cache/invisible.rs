@@ -74,6 +74,10 @@ fn compare(seed: u64, history: &mut Vec<Change>) -> Result<()> {
             .caches()
             .all(|one| one.counters().sent.frames > 0))
     })?;
+    // TCP alone can end that wait. A new UDP flow takes longer to get its entry.
+    for _ in 0..5 {
+        round(&cached, &plain, 0)?;
+    }
     let mut rounds_with_hits = 0;
     for _ in 0..CHANGES {
         let change = Change::draw(&mut rng, &flows);
