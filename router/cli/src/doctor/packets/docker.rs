@@ -51,7 +51,9 @@ pub(super) fn outside(client: &Client, status: &Status, target: Ipv4Addr) -> Opt
 
     let mut finding = Finding::skipped(
         OUTSIDE,
-        format!("found no Docker container that may ping {target}"),
+        format!(
+            "Docker's NAT is untested: no Docker container without an egress may ping {target}"
+        ),
     );
     for (name, mut pinger) in pingers.take(CONTAINER_LIMIT) {
         if let Ok(Some(_)) = pinger.first_to_reply(&[target]) {
