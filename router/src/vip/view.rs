@@ -318,7 +318,8 @@ impl VipController {
     fn fixed_owner_finding(&self, nickname: &str, network: &Network) -> Finding {
         let place = Place::Host(nickname.to_owned());
         if self.forwarder(&place, network).is_some() {
-            return Finding::passed("vip", format!("{nickname} forwards for containers"));
+            let text = format!("{nickname} forwards for `weft publish` and `weft egress`");
+            return Finding::passed("forwarder", text);
         }
         let code = Code::VipWithoutOwner;
         let text = |reason: &str| format!("nothing is forwarded through {nickname}: {reason}");

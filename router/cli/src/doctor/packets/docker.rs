@@ -52,7 +52,8 @@ pub(super) fn outside(client: &Client, status: &Status, target: Ipv4Addr) -> Opt
     let mut finding = Finding::skipped(
         OUTSIDE,
         format!(
-            "Docker's NAT is untested: no Docker container without an egress may ping {target}"
+            "Docker's NAT is untested: found no Docker container without an egress that may ping \
+             {target}"
         ),
     );
     for (name, mut pinger) in pingers.take(CONTAINER_LIMIT) {
