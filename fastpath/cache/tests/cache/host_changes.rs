@@ -5,6 +5,8 @@ use std::net::{Shutdown, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use nix::sched::{CpuSet, sched_getcpu, sched_setaffinity};
+use nix::unistd::Pid;
 use weft_testbed::deadline;
 
 use crate::world::{Connection, LIMIT, SERVICE, World, address, sh};
@@ -64,6 +66,36 @@ fn no_hit_skips_a_filter_a_qdisc_or_a_capture() -> Result<()> {
                 && after.received == before.received
                 && (after.sent != before.sent) == is_sent_past)
         })?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_flow_hits_although_rps_steers_it_to_another_cpu_behind_the_nic() -> Result<()> {
+    let mut world = World::new()?;
+    world.start_caches()?;
+    let has_second = std::thread::available_parallelism()?.get() > 1;
+    let own = sched_getcpu()?;
+    let mut cpus = CpuSet::new();
+    cpus.set(own)?;
+    sched_setaffinity(Pid::from_raw(0), &cpus)?;
+
+    let mask = if own == 0 && has_second { 2 } else { 1 };
+    for host in &world.hosts {
+        let steer = format!("echo {mask} >/sys/class/net/vx/queues/rx-0/rps_cpus");
+        sh(
+            host,
+            &format!("unshare --mount sh -ec 'mount -t sysfs sysfs /sys; {steer}'"),
+        )?;
+    }
+    let connection = world.connect(SERVICE[0].parse()?, 1)?;
+    wait_for_hits(&world, &connection, [2, 2])?;
+    for cache in world.caches().filter(|_| has_second) {
+        let counters = cache.counters();
+        ensure!(
+            counters.received.frames < counters.hits / 10,
+            "the packets hit at the NIC, so RPS has not moved them: {counters:?}"
+        );
     }
     Ok(())
 }
