@@ -370,7 +370,8 @@ fn removal_remedy(network: &Network, peers: &[PeerName], electorate: Electorate)
         .collect();
     if local.is_empty() {
         return Remedy::new(
-            "see the status of a gateway in that site; if none is reachable, restore the link",
+            "see the status of a gateway in that site; if none is reachable, restore the link. If \
+             the host is gone for good, run `weft peer remove` in that site",
         );
     }
 
