@@ -397,13 +397,12 @@ impl Test {
             .filter(|(_, outcome)| failed(outcome))
             .map(|(check, _)| check.clone())
             .collect();
-        let have = match again.len() {
-            0 => return outcomes,
-            1 => "check has",
-            _ => "checks have",
-        };
+        if again.is_empty() {
+            return outcomes;
+        }
 
-        progress(&format!("{} {have} failed; trying again", again.len()));
+        let names = Vec::from_iter(again.iter().map(|check| check.name)).join(", ");
+        progress(&format!("not passed yet, trying again: {names}"));
         sleep(RETRY_DELAY).await;
         let retried = self.execute_once(cluster, &again).await;
         let to_replace = outcomes.iter_mut().filter(|outcome| failed(outcome));
