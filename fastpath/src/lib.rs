@@ -40,6 +40,7 @@
 //! - `pipeline`: all hooks, priorities, marks, labels and routing rules, in order
 //! - `tracked`: the difference between desired and observed objects
 //! - `ruleset`: assembles the rules of all features into two nftables tables
+//! - `marking`: lets a packet mark count only while all rules are in place
 //! - `io/`: netlink sockets, routes, `/proc/sys` and ioctls, for all features
 //! - `routing/`: routes and routing rules, and their one writer
 //! - `drops/`: the counters of dropped packets, by reason and by container
@@ -69,6 +70,7 @@ mod host;
 mod io;
 mod kernel;
 pub mod link;
+mod marking;
 pub mod multicast;
 pub mod names;
 pub mod nat;

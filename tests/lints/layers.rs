@@ -16,8 +16,8 @@ const LAYERS: [(&str, &str); 2] = [
     ),
     (
         "fastpath/src",
-        "MacAddr error problem checksum uplink names pipeline ruleset tracked io routing drops \
-         multicast vxlan link native nat vip subnets policy firewall host kernel",
+        "MacAddr error problem checksum uplink names pipeline marking ruleset tracked io routing \
+         drops multicast vxlan link native nat vip subnets policy firewall host kernel",
     ),
 ];
 

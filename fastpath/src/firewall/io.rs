@@ -298,6 +298,7 @@ impl Firewall {
         let reads = self.connections.each_mut().map(Connection::refresh);
         let mut lacks_policies = false;
         let mut has_earlier_policies = true;
+        let mut accepted = Vec::new();
         // The two lists differ only in their permits.
         let strict = ruleset.parts(Grant::OnlyUnrestricted);
         for (usual, strict) in ruleset.parts(Grant::Nothing).into_iter().zip(strict) {
@@ -307,16 +308,13 @@ impl Firewall {
             if lacks_policies && component == Component::VipRules {
                 continue;
             }
-            // A flush may have removed the first parts again, for which a new latch would vouch.
-            // Any other program's change leads to another write.
-            let is_new_latch = component == Component::Latch && !self.has_latch();
-            if is_new_latch && self.foreign_revision() != revision {
-                self.is_torn = true;
-                continue;
-            }
             let parts = [part];
             let result = match &reads[position(table)] {
-                Ok(()) => self.converge(&parts).map(drop),
+                Ok(()) if component == Component::Latch => {
+                    accepted.extend(parts);
+                    continue;
+                }
+                Ok(()) => self.converge(&parts).map(|_| accepted.extend(parts)),
                 Err(_) if self.plan(&parts).is_ok_and(|plan| plan.is_empty()) => Ok(()),
                 Err(error) => Err(error.clone().into()),
             };
@@ -329,6 +327,15 @@ impl Firewall {
             if !known.contains(&error) {
                 known.push(error);
             }
+        }
+
+        // A flush may have removed the first parts again, for which a new latch would vouch. Any
+        // other program's change leads to another write.
+        self.is_torn = !self.has_latch() && self.foreign_revision() != revision;
+        if !self.is_torn {
+            // The maps of the other parts are filled in the transaction that adds the latch.
+            let error = self.converge(&accepted).err();
+            errors.entry(Component::Latch).or_default().extend(error);
         }
     }
 

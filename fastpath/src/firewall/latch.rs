@@ -9,7 +9,7 @@
 //!
 //! **A flush is not atomic.** The kernel first empties all maps at once, which lifts the policies.
 //! It then unhooks the chains one by one, the oldest table first. So the marks are set through
-//! maps, each of which jumps to the chain of its name, and a chain whose map is empty drops.
+//! maps (`marking.rs`), and a chain whose map is empty drops.
 //!
 //! **Other marks stay.** A frame that leaves gets one more bit, after all routing decisions. A
 //! frame for the host has yet to be routed, so it is marked only if it has no mark, and that is
@@ -35,10 +35,11 @@ use std::collections::BTreeSet;
 use weft_nftables::ether_type::{ARP, IPV6};
 use weft_nftables::field::{ETHER_DADDR, IIFNAME, META_MARK, OIFNAME};
 use weft_nftables::protocol::ICMPV6;
-use weft_nftables::{Chain, Element, Key, Rule, RuleBuilder, Set, Table};
+use weft_nftables::{Chain, Rule, Set, Table};
 
 use super::host_rules::HostRules;
 use crate::MacAddr;
+use crate::marking::{FLUSHED, add_gated, through};
 use crate::names::{BridgeName, GROUP};
 use crate::pipeline::{self, MARK_ARRIVED, MARK_JUDGED, OwnTable};
 use crate::policy::Enforcement;
@@ -104,7 +105,7 @@ impl Latch {
     ) -> Option<Table> {
         let mut table = Table::default();
         let leave = Rule::new("judged").mark_or(MARK_JUDGED).accept();
-        add_mapped(&mut table, LEAVE, vec![leave]);
+        add_gated(&mut table, LEAVE, vec![leave]);
         // No write of only some parts has these two stages.
         let first_stage = if own == pipeline::FRAMES {
             self.add_frame_rules(&mut table, bridge);
@@ -114,13 +115,7 @@ impl Latch {
             pipeline::FILTER_PREROUTING
         };
         let has_rules = !inherits && ruleset::is_called(found, first_stage);
-        let found = found.filter(|found| found.has_base_chain())?;
-        let maps = [
-            LEAVE.to_owned(),
-            pipeline::LATCH_PORTS.prefix().to_owned() + LEAVE,
-        ];
-        let has_latch = maps.iter().any(|map| found.sets.contains_key(map));
-        (has_rules || has_latch).then_some(table)
+        (has_rules || is_in(found)).then_some(table)
     }
 
     fn add_frame_rules(&self, table: &mut Table, bridge: &BridgeName) {
@@ -148,7 +143,7 @@ impl Latch {
             Rule::new("unmarked").mark(0).mark_set(MARK_ARRIVED).build(),
             Rule::new("marked").accept(),
         ];
-        add_mapped(table, ARRIVE, arrive);
+        add_gated(table, ARRIVE, arrive);
 
         table.add_set(OTHERS, Set::interfaces(&self.others));
         if self.covers_ports {
@@ -180,31 +175,24 @@ impl Latch {
         pipeline::LATCH_BRIDGE.add_to(table, postrouting);
         table.add_chain(CONFIRM, or_drop(UNMARK));
         let unmark = Rule::new("judged").mark_set(0).accept();
-        add_mapped(table, UNMARK, vec![unmark]);
+        add_gated(table, UNMARK, vec![unmark]);
     }
 }
 
-/// Adds a chain, and a map of the same name that leads every packet there.
-fn add_mapped(table: &mut Table, name: &str, rules: Vec<Rule>) {
-    let elements = [0, MARK_JUDGED].map(|mark| Element::MarkChain(mark, name.to_owned()));
-    let map = Set {
-        // With a size, the kernel takes its fastest hash table.
-        size: 2,
-        ..Set::chains(Key::Mark, elements.into_iter().collect())
-    };
-    table.add_set(name, map);
-    table.add_chain(name, Chain::regular(rules));
-}
-
-/// Ends a rule with a jump through the map of [`add_mapped`].
-fn through(rule: RuleBuilder, map: &str) -> Rule {
-    rule.bits_vmap(META_MARK, MARK_JUDGED, map)
+/// Whether the table in the kernel has a latch, also that of Weft 0.2.
+pub(super) fn is_in(found: Option<&Table>) -> bool {
+    let maps = [
+        LEAVE.to_owned(),
+        pipeline::LATCH_PORTS.prefix().to_owned() + LEAVE,
+    ];
+    let found = found.filter(|found| found.has_base_chain());
+    found.is_some_and(|found| maps.iter().any(|map| found.sets.contains_key(map)))
 }
 
 /// Returns a chain that leads through this map, or drops if a flush has emptied it.
 fn or_drop(map: &str) -> Chain {
     Chain::regular([
         through(Rule::new("the rules are in place"), map),
-        Rule::new("a flush is under way").drop(),
+        Rule::new(FLUSHED).drop(),
     ])
 }

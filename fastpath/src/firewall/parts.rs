@@ -11,17 +11,17 @@ use super::boundary::Filter;
 use super::conntrack_limits::ConntrackLimits;
 use super::host_rules::{HostRules, gateway};
 use super::invalid;
-use super::latch::Latch;
+use super::latch::{self, Latch};
 use super::leaks::LeakFilter;
 use crate::names::BridgeName;
 use crate::pipeline::{self, OwnTable, Stage};
 use crate::policy::{Enforcement, Grant};
 use crate::problem::Component;
-use crate::ruleset;
 use crate::subnets::forwarding;
 use crate::subnets::routing::HostRouting;
 use crate::subnets::rules::SubnetRules;
 use crate::vip::{DesiredVips, egress, ingress};
+use crate::{marking, ruleset};
 
 /// The desired rules of one bridge.
 #[derive(Clone, Copy)]
@@ -61,10 +61,23 @@ pub struct Part<'a> {
     build: Builder<'a>,
 }
 
-/// Returns the changes that give a table those of the `parts` that belong in it.
+/// Returns the changes that give a table those of the `parts` that belong in it. Their marks count
+/// only if the table then has its latch.
 pub(super) fn plan(table: OwnTable, parts: &[Part<'_>], on: Observed<'_>) -> Vec<TableChange> {
     let own = parts.iter().filter(|part| part.stage.table == table);
-    let built = own.map(|part| (part.stage, (part.build)(on))).collect();
+    let mut built = Vec::new();
+    let mut has_latch = latch::is_in(on.found);
+    for part in own {
+        let rules = (part.build)(on);
+        if part.component == Component::Latch {
+            has_latch = rules.is_some();
+        }
+        built.push((part.stage, rules));
+    }
+    if !has_latch {
+        let present = built.iter_mut().filter_map(|(_, rules)| rules.as_mut());
+        present.for_each(marking::close);
+    }
     ruleset::plan(table, built, on.found)
 }
 

@@ -27,7 +27,6 @@ use weft_problem::DropReason;
 
 use super::routing::HostRouting;
 use super::{HERE, NOWHERE, NextHop, SubnetRoutes, mark};
-use crate::MacAddr;
 use crate::names::{BridgeName, GROUP};
 use crate::nat::Reserved;
 use crate::pipeline::{
@@ -35,6 +34,7 @@ use crate::pipeline::{
 };
 use crate::vip::DesiredVips;
 use crate::vip::egress::{marked, suppress_redirects};
+use crate::{MacAddr, marking};
 
 const BRIDGES: &str = "bridges";
 /// The TCP flag.
@@ -99,7 +99,13 @@ impl SubnetRules<'_> {
 
         let mut table = Table::default();
         self.add_sets(&mut table);
-        pipeline::ROUTE_MARK.add_to(&mut table, self.prerouting());
+        let marked = [
+            Rule::new("for an announcer").mark_prefix(route_marks_of(self.bridge)),
+            Rule::new("reply from the bridge")
+                .mark(MARK_UNDERLAY)
+                .iifgroup(GROUP),
+        ];
+        marking::add_stage(&mut table, pipeline::ROUTE_MARK, self.prerouting(), marked);
         pipeline::ROUTE_REPLIES.add_to(&mut table, output);
         table.add_chain("arrival", Chain::regular(arrival));
         table.add_chain("by-nic", Chain::regular(by_nic()));
@@ -513,12 +519,8 @@ impl SubnetRules<'_> {
                 .oifgroup_not(GROUP)
                 .counter()
                 .drop(),
-            // Otherwise the mark would also route the VXLAN packet.
-            Rule::new("clear the mark after routing")
-                .mark_prefix(marks)
-                .mark_set(0)
-                .build(),
         ];
+        rules.extend(marking::clear(marks));
         if !self.subnets.own.is_empty() {
             rules.push(
                 Rule::new("reply by a NIC, to a connection through the overlay")

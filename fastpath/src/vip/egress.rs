@@ -24,6 +24,7 @@ use weft_nftables::{Element, IpVersion, Rule, RuleBuilder, Set, Table, octets, s
 
 use super::ingress::name_for;
 use super::{DesiredVips, Egress, VipOwner, network_set, through_host};
+use crate::marking;
 use crate::names::{BridgeName, GROUP, stable_hash};
 use crate::pipeline::{self, MarkExt as _, marks_of};
 
@@ -85,14 +86,10 @@ pub(crate) fn table(vips: &DesiredVips, bridge: &BridgeName) -> Table {
     }
     let mut prerouting = not_outward(replies);
     prerouting.extend(outward);
-    unmark.push(
-        Rule::new("clear the mark after routing")
-            .mark_prefix(marks_of(bridge))
-            .mark_set(0)
-            .build(),
-    );
+    unmark.extend(marking::clear(marks_of(bridge)));
 
-    pipeline::EGRESS_MARK.add_to(&mut table, prerouting);
+    let is_marked = Rule::new("for an egress IP").mark_prefix(marks_of(bridge));
+    marking::add_stage(&mut table, pipeline::EGRESS_MARK, prerouting, [is_marked]);
     pipeline::EGRESS_REDIRECTS.add_to(&mut table, suppress_redirects());
     pipeline::EGRESS_SNAT.add_to(&mut table, postrouting);
     pipeline::EGRESS_UNMARK.add_to(&mut table, unmark);

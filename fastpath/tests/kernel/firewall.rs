@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use weft_fastpath::pipeline::PACKETS;
-use weft_fastpath::{Component, Enforcement, Fastpath, Filter, Grant, HostRules, Ruleset};
+use weft_fastpath::{
+    Component, Enforcement, Fastpath, Filter, Grant, HostRules, Latch, MacAddr, Ruleset,
+};
 use weft_nftables::{Count, Table, TableChange, TableState};
 
 use crate::world::{Namespace, fastpath};
@@ -78,12 +80,15 @@ fn write(
     policy: &HostRules,
     chosen: fn(Component) -> bool,
 ) -> Vec<TableChange> {
+    let enforcement = &Enforcement::default();
+    // Without it, the rules for ports drop what other hosts send to this one.
+    let latch = Latch::new(MacAddr::from_peer(1), [false; 2], policy, enforcement);
     let ruleset = Ruleset {
         bridge: &fastpath.bridge().clone(),
         filter,
         rules: policy,
-        enforcement: &Enforcement::default(),
-        latch: None,
+        enforcement,
+        latch: policy.local_ports.and(Some(&latch)),
     };
     let mut parts = ruleset.parts(Grant::All);
     parts.retain(|part| chosen(part.component));

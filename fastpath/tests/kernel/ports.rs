@@ -38,8 +38,8 @@ fn limited(arp: u32, macs: u32) -> (Mesh, Vec<Namespace>) {
         ..HostRules::default()
     };
     assert_eq!(
-        converge(&mesh.hosts[0], &policy),
-        ["create the rules for frames: the table is missing"]
+        converge(&mesh.hosts[0], &policy)[0],
+        "create the rules for frames: the table is missing"
     );
     assert_eq!(converge(&mesh.hosts[0], &policy), Vec::<String>::new());
     (mesh, containers)

@@ -365,6 +365,36 @@ fn each_kind_of_host_has_the_rules_in_its_file() {
     }
 }
 
+/// The tc filters take any mark as proof of all rules.
+#[test]
+fn marks_count_only_in_a_table_that_has_its_latch() {
+    let gates = |part: &str| {
+        let maps = run("nft", "list ruleset");
+        let maps = maps
+            .split("\n\n")
+            .filter(|map| map.contains(&format!("map {part}")));
+        let gates = maps.filter(|map| map.contains("mark : verdict"));
+        Vec::from_iter(gates.map(|map| map.contains("jump")))
+    };
+    let host = Host::gateway();
+    Namespace::new().block_on(|| async {
+        let mut fastpath = fastpath();
+        for has_latch in [false, true] {
+            host.with_ruleset(|ruleset| {
+                let mut parts = ruleset.parts(Grant::All);
+                parts.retain(|part| has_latch || part.component != Component::Latch);
+                fastpath.firewall.converge(&parts).unwrap();
+                // A write of some parts changes nothing about it.
+                parts.retain(|part| part.component != Component::Latch);
+                assert_eq!(fastpath.firewall.plan(&parts).unwrap(), []);
+            });
+            for part in ["ports/", "egress/", "subnets/"] {
+                assert_eq!(gates(part), [has_latch], "{part}");
+            }
+        }
+    });
+}
+
 #[test]
 fn any_kind_of_host_turns_into_any_other_without_a_trace() {
     for (name, host) in hosts() {

@@ -6,6 +6,7 @@
 //!                                └── lan, with a route to the containers through host1
 //! ```
 
+use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
 use std::os::fd::AsRawFd as _;
 use std::sync::atomic::Ordering;
@@ -85,6 +86,15 @@ fn flood(flows: &[(&Netns, Ipv4Addr)]) -> Result<Background<()>> {
     }))
 }
 
+/// Flushes at varying intervals, so that some flushes hit each step of the router's repair.
+fn flush_during_repairs(host: &Host) -> Result<()> {
+    for number in 0..150 {
+        nft(host.netns(), "flush ruleset\n")?;
+        deadline::pause(Duration::from_millis(number * 7 % 40));
+    }
+    Ok(())
+}
+
 /// `WEFT_FLUSHES` sets their number.
 #[test]
 fn flushes_under_a_flood_let_nothing_pass_and_break_no_connection() -> Result<()> {
@@ -119,11 +129,7 @@ fn flushes_under_a_flood_let_nothing_pass_and_break_no_connection() -> Result<()
         let pause = datagrams.finish()?.longest_gap();
         println!("allowed datagrams paused for at most {pause:?}");
 
-        // These come while the router repairs, so it falls back to writing part by part.
-        for _ in 0..150 {
-            nft(hosts[0].netns(), "flush ruleset\n")?;
-            deadline::pause(Duration::from_millis(20));
-        }
+        flush_during_repairs(&hosts[0])?;
         wait_reaches(front.netns(), web.address(), SOON)?;
 
         hosts[0].kill()?;
@@ -136,6 +142,67 @@ fn flushes_under_a_flood_let_nothing_pass_and_break_no_connection() -> Result<()
             let source = server.recv_from(&mut [0]).map(|(_, source)| source);
             ensure!(source.is_err(), "server {number} hears {source:?}");
         }
+        Ok(())
+    })
+}
+
+/// Routes and egress IPs mark packets before the tc filters see them.
+#[test]
+fn flushes_under_a_flood_let_nothing_out_by_a_route_or_an_egress_ip() -> Result<()> {
+    scenario(|fabric| {
+        let (mut host, lan) = (fabric.host("host1")?, fabric.host("lan")?);
+        let [routed, external] = [[198, 51, 100, 2], [203, 0, 113, 2]].map(Ipv4Addr::from);
+        let name = lan.netns().name();
+        let back = format!("link add back up type veth peer back netns {name}");
+        host.netns().ip(&back)?;
+        host.netns().ip("address add 198.51.100.1/24 dev back")?;
+        let via = lan.address();
+        host.netns()
+            .ip(&format!("route add {external} via {via}"))?;
+        lan.netns().ip("link set back up")?;
+        lan.netns()
+            .ip(&format!("address add {routed}/24 dev back"))?;
+        lan.netns().ip(&format!("address add {external} dev lo"))?;
+
+        pretend_old_kernel(&mut host)?;
+        host.launch(&["--routed-subnets=198.51.100.0/24"])?;
+        host.wait_ready()?;
+        host.expect(&["expose"])?;
+        let [free, jailed] = ["free", "jailed"].map(|name| attach(fabric, &host, name));
+        let (free, jailed) = (free?, jailed?);
+        let egress_ip = lan.address().to_bits() + 50;
+        let egress_ip = Ipv4Addr::from_bits(egress_ip);
+        for name in ["free", "jailed"] {
+            host.expect(&["egress", name, &egress_ip.to_string()])?;
+        }
+        for address in [routed, external] {
+            wait_reaches(jailed.netns(), address, SOON)?;
+        }
+        apply(fabric, &host, POLICIES)?;
+
+        let server = server(lan.netns())?;
+        let flood = flood(&[(jailed.netns(), routed), (jailed.netns(), external)])?;
+        let allowed = lan.netns().run(|| bind_udp([0, 0, 0, 0], PORT + 1))?;
+        allowed.set_read_timeout(Some(Duration::from_millis(1)))?;
+        let client = free.netns().run(|| bind_udp([0, 0, 0, 0], 0))?;
+        let sources = Background::start(|stop| {
+            std::thread::spawn(move || {
+                let mut sources = BTreeSet::new();
+                while !stop.load(Ordering::Relaxed) {
+                    let _ = client.send_to(b"?", (external, PORT + 1));
+                    sources.extend(allowed.recv_from(&mut [0]).map(|(_, from)| from.ip()));
+                }
+                Ok(sources)
+            })
+        });
+        flush_during_repairs(&host)?;
+        wait_reaches(free.netns(), routed, SOON)?;
+        wait_reaches(free.netns(), external, SOON)?;
+        flood.finish()?;
+        let sources = sources.finish()?;
+        ensure!(sources == [egress_ip.into()].into(), "{sources:?}");
+        let source = server.recv_from(&mut [0]).map(|(_, source)| source);
+        ensure!(source.is_err(), "the LAN hears {source:?}");
         Ok(())
     })
 }

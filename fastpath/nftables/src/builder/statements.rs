@@ -54,6 +54,13 @@ impl RuleBuilder {
             .push(META_MARK.store())
     }
 
+    /// `meta mark set meta mark & <bits>`
+    pub fn mark_and(self, bits: u32) -> Self {
+        self.load(META_MARK)
+            .push(Expression::Masked(bits.into_bytes()))
+            .push(META_MARK.store())
+    }
+
     /// `ct label set <label>`. The connection keeps its other labels.
     pub fn ct_label_set(self, label: Label) -> Self {
         self.set(CT_LABEL, label.bitmap())

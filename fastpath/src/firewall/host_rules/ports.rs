@@ -10,16 +10,18 @@
 //! never has more than twice the configured number of addresses.
 
 use weft_nftables::field::{ETHER_DADDR, ETHER_SADDR, IIFNAME};
-use weft_nftables::{Chain, Key, Limit, Rule, Set, Table};
+use weft_nftables::{Chain, Key, Limit, Rule, RuleBuilder, Set, Table};
 use weft_problem::DropReason;
 
 use super::{HostRules, PortLimits, anti_spoofing, delivery, dns, flood, link_local, uplinks};
 use crate::MacAddr;
 use crate::drops::{Blame, DropExt as _, with_counters};
+use crate::marking::{FLUSHED, add_gated, through};
 use crate::names::{BridgeName, GROUP, HOST_VETH_PREFIX};
 use crate::pipeline::{self, MARK_FROM_OVERLAY};
 
 const OTHER_PORT: &str = "other-port";
+const FROM_OVERLAY: &str = "from-overlay";
 const NEWCOMERS: &str = "newcomers";
 const SENDERS: &str = "senders";
 
@@ -44,6 +46,8 @@ pub(super) fn table(bridge: &BridgeName, wanted: &HostRules) -> Table {
     if wanted.local_ports.is_some() {
         prerouting.extend(every_port(bridge));
         table.add_chain(OTHER_PORT, other_port(bridge, wanted.is_hidden));
+        let mark = Rule::new("from another host").mark_set(MARK_FROM_OVERLAY);
+        add_gated(&mut table, FROM_OVERLAY, vec![mark.build()]);
     }
     // Frames from checked ports leave the chain here, so its later rules see only the others.
     prerouting.extend(anti_spoofing::ingress_rules());
@@ -75,12 +79,16 @@ pub(super) fn table(bridge: &BridgeName, wanted: &HostRules) -> Table {
 fn other_port(bridge: &BridgeName, is_hidden: bool) -> Chain {
     // The IP stack forwards only frames for the host's MAC address. But it receives broadcasts, and
     // with `br_netfilter`, DNAT can divert any frame to it.
-    let mut from_overlay = Rule::new("from another host");
-    if !is_hidden {
-        from_overlay = from_overlay.pkttype_host();
-    }
-    let from_overlay = from_overlay.starts_with(IIFNAME, bridge.uplinks());
-    Chain::regular([from_overlay.mark_set(MARK_FROM_OVERLAY).build()])
+    let from_overlay = |mut rule: RuleBuilder| {
+        if !is_hidden {
+            rule = rule.pkttype_host();
+        }
+        rule.starts_with(IIFNAME, bridge.uplinks())
+    };
+    Chain::regular([
+        through(from_overlay(Rule::new("from another host")), FROM_OVERLAY),
+        from_overlay(Rule::new(FLUSHED).mark_not(MARK_FROM_OVERLAY)).drop(),
+    ])
 }
 
 /// Returns the rules for every local port, with or without a spoof check.
