@@ -74,6 +74,13 @@ const HOW_TO_JOIN: [&str; 4] = [
     "",
     "  ssh THIS-HOST weft token | weft join -",
 ];
+/// What follows on a gateway.
+const HOW_TO_ADD_A_SITE: [&str; 4] = [
+    "",
+    "To add another site, run on its gateway:",
+    "",
+    "  ssh THIS-HOST weft token | weft join - --site NAME --gateway quic://THIS-HOST",
+];
 
 /// Says how to start the router of this host. It never suggests a bare `weft launch`, which may
 /// lack settings.
@@ -268,6 +275,13 @@ pub(super) fn run(
             ));
         }
         lines.extend(HOW_TO_JOIN.map(str::to_owned));
+        if plan
+            .changes
+            .get("gateway")
+            .is_some_and(|words| words == ["true"])
+        {
+            lines.extend(HOW_TO_ADD_A_SITE.map(str::to_owned));
+        }
     }
     print(context, is_changed, &lines)?;
 

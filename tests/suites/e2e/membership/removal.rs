@@ -108,7 +108,8 @@ fn a_host_behind_a_gateway_joins_with_one_command_and_is_locked_out_with_one() -
         wan.set_edge(1, Edge::Nat)?;
         let [admin, gateway, thief] = hosts.map(|host| Server::new(fabric, host));
         let [admin, gateway, thief] = &[admin?, gateway?, thief?];
-        admin.weft("init --site paris --gateway")?;
+        let hint = admin.weft("init --site paris --gateway")?;
+        ensure!(hint.contains("--site NAME --gateway quic://"), "{hint}");
         gateway.join(admin, "--site office --gateway")?;
         thief.join(admin, "--site office")?;
         thief.wait_healthy()?;
