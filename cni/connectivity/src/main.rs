@@ -36,7 +36,7 @@ struct Args {
     /// External TCP endpoint for the egress check, or 'none'
     #[arg(long, value_name = "ADDR", default_value = "1.1.1.1:443", value_parser = parse_outside)]
     outside: Outside,
-    /// Maximum time to wait for the test pods to start
+    /// Maximum wait for the nodes, and for the test pods
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = value::duration)]
     timeout: Duration,
     /// Do not delete the test pods afterwards

@@ -170,6 +170,17 @@ impl Node {
     pub(crate) fn is_ready(&self) -> bool {
         is_ready(&self.status.conditions)
     }
+
+    /// Whether the node has one of these routers, and either of the two is not ready yet. A dead
+    /// node, whose readiness is `Unknown`, is not starting.
+    pub(crate) fn is_starting(&self, routers: &[Pod]) -> bool {
+        let is_dead = |one: &Condition| one.kind == "Ready" && one.status == "Unknown";
+        let mut own = routers
+            .iter()
+            .filter(|pod| pod.spec.node_name == self.metadata.name);
+        !self.status.conditions.iter().any(is_dead)
+            && own.any(|router| !router.is_ready() || !self.is_ready())
+    }
 }
 
 impl Pod {
@@ -205,4 +216,31 @@ fn is_ready(conditions: &[Condition]) -> bool {
     conditions
         .iter()
         .any(|condition| condition.kind == "Ready" && condition.status == "True")
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    #[test]
+    fn a_node_is_starting_while_it_lives_and_it_or_its_router_is_not_ready() {
+        let status = |ready| json!({"conditions": [{"type": "Ready", "status": ready}]});
+        for (node, router, routers_node, is_starting) in [
+            ("False", "True", "one", true),
+            ("True", "False", "one", true),
+            ("True", "True", "one", false),
+            ("Unknown", "False", "one", false),
+            ("False", "False", "another", false),
+        ] {
+            let metadata = json!({"name": "one"});
+            let spec = json!({"nodeName": routers_node, "containers": []});
+            let pod = json!({"metadata": metadata, "spec": spec, "status": status(router)});
+            let found = json!({"metadata": metadata, "status": status(node)});
+            let found: Node = from_value(found).unwrap();
+            let routers = [from_value(pod).unwrap()];
+            assert_eq!(found.is_starting(&routers), is_starting, "{node}, {router}");
+        }
+    }
 }

@@ -25,7 +25,7 @@ use crate::report::{Failure, Outcome, Report, Verdict};
 
 /// Maximum number of concurrent kubectl processes.
 const CONCURRENCY: usize = 16;
-/// Polling interval while the test pods start.
+/// Polling interval while the nodes or the test pods start.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Delay before failed checks are retried. It outlasts the five seconds for which the cluster DNS
 /// caches a response.
@@ -46,7 +46,7 @@ pub struct Options {
     pub keep: bool,
     /// A TCP server outside the cluster; `None` skips the external connectivity checks.
     pub outside: Option<SocketAddr>,
-    /// How long the test pods may take to start.
+    /// How long the nodes may take to start, and then the test pods.
     pub timeout: Duration,
 }
 
@@ -85,10 +85,11 @@ pub fn run(options: &Options, progress: &mut dyn FnMut(&str)) -> Result<Report, 
         .enable_all()
         .build()?;
     runtime.block_on(async {
+        // This creates nothing, so a signal may end it.
+        let test = Test::prepare(options, progress).await?;
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut terminate = signal(SignalKind::terminate())?;
         let mut hangup = signal(SignalKind::hangup())?;
-        let test = Test::prepare(options).await?;
         let result = tokio::select! {
             result = test.run(progress) => result,
             _ = interrupt.recv() => Err(Error::Interrupted),
@@ -117,27 +118,48 @@ struct Test {
     begin: Instant,
 }
 
+/// Lists the nodes and the routers, once no node is starting or the deadline has passed.
+async fn started_nodes(
+    kubectl: &Kubectl,
+    deadline: Instant,
+    progress: &mut dyn FnMut(&str),
+) -> Result<(Vec<Node>, Vec<Pod>), Error> {
+    let mut is_announced = false;
+    loop {
+        let (nodes, routers) = tokio::try_join!(
+            kubectl.get::<List<Node>>(&["nodes", "-l", "kubernetes.io/os=linux"]),
+            kubectl.get::<List<Pod>>(&["pods", "-A", "-l", ROUTERS]),
+        )?;
+        let (nodes, routers) = (nodes.items, routers.items);
+        if !nodes.iter().any(|node| node.is_starting(&routers)) || now() >= deadline {
+            return Ok((nodes, routers));
+        }
+        if !std::mem::replace(&mut is_announced, true) {
+            progress("waiting for the nodes and their routers to become ready");
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
 /// Results by test pod name and action.
 type Findings = BTreeMap<(String, Action), ActionResult>;
 
 impl Test {
-    async fn prepare(options: &Options) -> Result<Self, Error> {
+    async fn prepare(options: &Options, progress: &mut dyn FnMut(&str)) -> Result<Self, Error> {
         let begin = now();
         let kubectl = Kubectl {
             binary: options.kubectl.clone(),
             flags: options.flags.clone(),
         };
-        let (nodes, routers, dns, api) = tokio::try_join!(
-            kubectl.get::<List<Node>>(&["nodes", "-l", "kubernetes.io/os=linux"]),
-            kubectl.get::<List<Pod>>(&["pods", "-A", "-l", ROUTERS]),
+        let (nodes, routers) = started_nodes(&kubectl, begin + options.timeout, progress).await?;
+        let (dns, api) = tokio::try_join!(
             kubectl.get::<List<Service>>(&["services", "-A", "-l", "k8s-app=kube-dns"]),
             kubectl.get::<Service>(&["service", "-n", "default", "kubernetes"]),
         )?;
-        let nodes: Vec<Node> = nodes.items.into_iter().filter(Node::is_ready).collect();
+        let nodes: Vec<Node> = nodes.into_iter().filter(Node::is_ready).collect();
         if nodes.is_empty() {
             return Err(Error::NoNode);
         }
-        let routers = routers.items;
         let image = options
             .image
             .clone()
