@@ -175,8 +175,9 @@ packages: setup-package build-release
 quick-others:
 	$(CARGO_TEST) $(PLAIN) --lib --bins -- --test-threads=4 $(SLOW_UNITS:%=--skip=%)
 
+# These routers are not optimised. More of them than this starve each other on two CPUs.
 quick-on-hosts:
-	$(CARGO_TEST) $(PLAIN) $(addprefix --test=,$(QUICK_ON_HOSTS)) -- --test-threads=$(THREADS)
+	$(CARGO_TEST) $(PLAIN) $(addprefix --test=,$(QUICK_ON_HOSTS)) -- --test-threads=4
 
 slow-on-hosts:
 	$(RUN_TESTS) $(addprefix --test=,$(SLOW_ON_HOSTS)) -- --quiet --test-threads=$(THREADS)
