@@ -93,7 +93,7 @@ pub use firewall::diagnosis::NeededTraffic;
 pub use firewall::host_rules::{HostRules, LocalPorts, Masquerade, PortLimits, SpoofCheck};
 pub use firewall::io::{
     ConntrackCleaner, Filters, Firewall, ForwardChains, ForwardReport, OtherFirewalls,
-    load_classifier,
+    load_classifiers,
 };
 pub use firewall::latch::Latch;
 pub use firewall::leaks::LeakFilter;

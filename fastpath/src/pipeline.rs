@@ -282,6 +282,9 @@ numbers! {
     MARK_JUDGED = 0x8000_0000, "One bit, beside any other mark: all rules have passed the frame";
 }
 
+/// The bit of a frame's priority that stands for [`MARK_ARRIVED`] if it has another mark.
+pub const PRIORITY_ARRIVED: u32 = 0x4000_0000;
+
 /// The bits that those marks can leave on a frame between two ports of the bridge.
 pub const MARKS_OF_FRAMES: u32 = MARK_FROM_OVERLAY | MARK_ARRIVED | MARK_JUDGED;
 

@@ -113,7 +113,7 @@ pub fn run(config: Config, source: ConfigSource) -> anyhow::Result<()> {
     capabilities::restrict(&paths).context("cannot drop unused capabilities")?;
     check(&config)?;
     // The start of the cache drops `CAP_BPF`.
-    weft_fastpath::load_classifier();
+    weft_fastpath::load_classifiers();
     let flow_cache = flow_cache::start(&config)?;
 
     let mut reloader = Reloader::new(config, source);

@@ -205,7 +205,7 @@ fn expression(part: &[u8]) -> Expression {
     let data = attribute(part, NFTA_EXPR_DATA).unwrap_or_default();
     let known = match name.as_str() {
         "meta" => meta(data)
-            .or_else(|| set_mark(data))
+            .or_else(|| set_meta(data))
             .or_else(|| concat_mark(data)),
         "numgen" => round_robin(data),
         "payload" => payload(data).or_else(|| write(data)),
@@ -253,6 +253,7 @@ fn meta(data: &[u8]) -> Option<Expression> {
         Meta::EtherType,
         Meta::LinkType,
         Meta::Mark,
+        Meta::Priority,
         Meta::User,
         Meta::Length,
         Meta::PacketType,
@@ -263,9 +264,12 @@ fn meta(data: &[u8]) -> Option<Expression> {
         .map(Expression::Meta)
 }
 
-fn set_mark(data: &[u8]) -> Option<Expression> {
+fn set_meta(data: &[u8]) -> Option<Expression> {
     let found = (number(data, NFTA_META_SREG)?, number(data, NFTA_META_KEY)?);
-    (found == (NFT_REG_1, NFT_META_MARK)).then_some(Expression::SetMark)
+    [Meta::Mark, Meta::Priority]
+        .into_iter()
+        .find(|meta| found == (NFT_REG_1, meta_key(*meta)))
+        .map(Expression::SetMeta)
 }
 
 /// Decodes a load of the mark into a later field of a concatenated key. The registers hold 64

@@ -377,8 +377,8 @@ fn expression(into: &mut Attributes<'_>, part: &Expression) {
             data.number(NFTA_NG_MODULUS, *count);
             data.number(NFTA_NG_TYPE, NFT_NG_INCREMENTAL);
         }),
-        Expression::SetMark => named("meta", &|data| {
-            data.number(NFTA_META_KEY, NFT_META_MARK);
+        Expression::SetMeta(meta) => named("meta", &|data| {
+            data.number(NFTA_META_KEY, meta_key(*meta));
             data.number(NFTA_META_SREG, NFT_REG_1);
         }),
         Expression::SourceType => named("fib", &|data| address_type(data, NFTA_FIB_F_SADDR)),
@@ -679,6 +679,7 @@ pub(crate) fn meta_key(meta: Meta) -> u32 {
         Meta::EtherType => NFT_META_PROTOCOL,
         Meta::LinkType => NFT_META_IIFTYPE,
         Meta::Mark => NFT_META_MARK,
+        Meta::Priority => NFT_META_PRIORITY,
         Meta::User => NFT_META_SKUID,
         Meta::Length => NFT_META_LEN,
         Meta::PacketType => NFT_META_PKTTYPE,

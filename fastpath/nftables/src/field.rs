@@ -35,6 +35,8 @@ pub const META_PROTOCOL: Field = meta(Meta::EtherType);
 pub const META_L4PROTO: Field = meta(Meta::Protocol);
 /// The packet mark.
 pub const META_MARK: Field = meta(Meta::Mark);
+/// The packet's class for traffic control.
+pub const META_PRIORITY: Field = meta(Meta::Priority);
 /// The user ID of the sending socket.
 pub const META_SKUID: Field = meta(Meta::User);
 /// The length in bytes, from the network header on.
@@ -229,7 +231,7 @@ impl Field {
     /// Returns the expression that overwrites the field with the register.
     pub(crate) fn store(self) -> Expression {
         match self {
-            META_MARK => Expression::SetMark,
+            Self(Source::Meta(key)) => Expression::SetMeta(key),
             IP_TTL => Expression::SetTtl,
             Self(Source::Ct(key)) => Expression::SetCt(key),
             _ => {

@@ -247,8 +247,8 @@ pub enum Expression {
     /// Stores the register in a field of the conntrack entry. For labels, it sets bits but never
     /// clears them.
     SetCt(CtKey),
-    /// Sets the packet mark to the register.
-    SetMark,
+    /// Stores the register in the packet's mark or priority.
+    SetMeta(Meta),
     /// ANDs the register with this mask.
     Masked(Vec<u8>),
     /// ORs the register with these bits.
@@ -403,6 +403,8 @@ pub enum Meta {
     Protocol,
     /// The packet mark (fwmark), which rules can set and policy routing can match.
     Mark,
+    /// The class for traffic control (`priority`), in host byte order.
+    Priority,
     /// The user ID of the sending socket (`skuid`). A packet without a socket matches nothing.
     User,
     /// The length in bytes, from the network header on, in host byte order.

@@ -221,6 +221,7 @@ pub(crate) const NFT_LIMIT_F_INV: u32 = 1;
 pub(crate) const NFT_META_LEN: u32 = 0;
 pub(crate) const NFT_META_PKTTYPE: u32 = 19;
 pub(crate) const NFT_META_PROTOCOL: u32 = 1;
+pub(crate) const NFT_META_PRIORITY: u32 = 2;
 pub(crate) const NFT_META_MARK: u32 = 3;
 pub(crate) const NFT_META_IIF: u32 = 4;
 pub(crate) const NFT_META_IIFNAME: u32 = 6;

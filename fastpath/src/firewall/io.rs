@@ -39,7 +39,7 @@ use crate::subnets::routing::HostRouting;
 use crate::{native, ruleset};
 use saved::SavedRuleset;
 
-pub use classifier::load_classifier;
+pub use classifier::load_classifiers;
 pub use conntrack::ConntrackCleaner;
 pub use diagnosis::OtherFirewalls;
 pub use filters::Filters;

@@ -17,6 +17,10 @@
 //! bridge's `input`, it is undone after the policies instead. That also catches a packet which a
 //! flush has overtaken on its way to them.
 //!
+//! **Another program's mark proves nothing.** With `br_netfilter`, a frame for the host may have
+//! one already. It gets a bit of its priority instead, which the filter demands and clears
+//! (`io/classifier.rs`). Classic BPF cannot read that, so without `CAP_BPF` any mark passes.
+//!
 //! **DNAT within the bridge,** as by kube-proxy, may leave by the bridge itself before any
 //! `postrouting`: `br_netfilter` sends it that way while it resolves the neighbour. So a frame to
 //! the bridge's address is marked in `prerouting` already.
@@ -33,7 +37,7 @@ pub(super) mod programs;
 use std::collections::BTreeSet;
 
 use weft_nftables::ether_type::{ARP, IPV6};
-use weft_nftables::field::{ETHER_DADDR, IIFNAME, META_MARK, OIFNAME};
+use weft_nftables::field::{ETHER_DADDR, IIFNAME, META_MARK, META_PRIORITY, OIFNAME};
 use weft_nftables::protocol::ICMPV6;
 use weft_nftables::{Chain, Rule, Set, Table};
 
@@ -41,7 +45,7 @@ use super::host_rules::HostRules;
 use crate::MacAddr;
 use crate::marking::{FLUSHED, add_gated, through};
 use crate::names::{BridgeName, GROUP};
-use crate::pipeline::{self, MARK_ARRIVED, MARK_JUDGED, OwnTable};
+use crate::pipeline::{self, MARK_ARRIVED, MARK_JUDGED, OwnTable, PRIORITY_ARRIVED};
 use crate::policy::Enforcement;
 use crate::ruleset;
 
@@ -125,22 +129,27 @@ impl Latch {
             rule.jump(UPWARD)
         });
         // Another program may have added a port, whose machine must find and reach the bridge.
+        let on_foreign_port = |what| Rule::new(what).iifgroup_not(GROUP);
         let foreign = [
             Rule::new("to the bridge").eq(ETHER_DADDR, self.mac.octets()),
-            Rule::new("ARP").meta_protocol(ARP),
-            Rule::new("ICMPv6").meta_protocol(IPV6).l4proto(ICMPV6),
+            on_foreign_port("ARP").meta_protocol(ARP),
+            on_foreign_port("ICMPv6")
+                .meta_protocol(IPV6)
+                .l4proto(ICMPV6),
         ];
         let input = input.chain(foreign.map(|rule| through(rule, ARRIVE)));
         pipeline::LATCH_ARRIVAL.add_to(table, input.collect());
         if self.netfilter.contains(&true) {
             // The packet type is the cheaper comparison, and ends the rule for most frames.
-            let rule = Rule::new("to the bridge").pkttype_host();
+            let rule = Rule::new("to the bridge").pkttype_host().mark(0);
             let rule = through(rule.eq(ETHER_DADDR, self.mac.octets()), ARRIVE);
             pipeline::LATCH_UNICAST.add_to(table, vec![rule]);
         }
         table.add_chain(UPWARD, or_drop(ARRIVE));
+        let marked = Rule::new("marked otherwise").mark_not(MARK_ARRIVED);
         let arrive = vec![
             Rule::new("unmarked").mark(0).mark_set(MARK_ARRIVED).build(),
+            marked.or(META_PRIORITY, PRIORITY_ARRIVED).build(),
             Rule::new("marked").accept(),
         ];
         add_gated(table, ARRIVE, arrive);
@@ -161,9 +170,10 @@ impl Latch {
             let prerouting = vec![arrived().mark_set(0).build()];
             pipeline::LATCH_UNMARK.add_to(table, prerouting);
         }
+        let otherwise = Rule::new("with another mark").iifgroup(GROUP);
+        let confirm = [arrived(), otherwise.iifname(bridge.as_str())].map(|one| one.jump(CONFIRM));
         if self.covers_ports {
-            let input = vec![arrived().jump(CONFIRM)];
-            pipeline::LATCH_INPUT.add_to(table, input);
+            pipeline::LATCH_INPUT.add_to(table, confirm.to_vec());
         }
 
         // A bridged frame has the mark already, unless another program has overwritten it.
@@ -171,11 +181,11 @@ impl Latch {
             .bits_eq(META_MARK, MARK_JUDGED, 0)
             .oifgroup(GROUP)
             .oifname(bridge.as_str());
-        let postrouting = vec![through(to_bridge, LEAVE), arrived().jump(CONFIRM)];
-        pipeline::LATCH_BRIDGE.add_to(table, postrouting);
+        let postrouting = [through(to_bridge, LEAVE)].into_iter().chain(confirm);
+        pipeline::LATCH_BRIDGE.add_to(table, postrouting.collect());
         table.add_chain(CONFIRM, or_drop(UNMARK));
-        let unmark = Rule::new("judged").mark_set(0).accept();
-        add_gated(table, UNMARK, vec![unmark]);
+        let unmark = vec![arrived().mark_set(0).build(), Rule::new("judged").accept()];
+        add_gated(table, UNMARK, unmark);
     }
 }
 

@@ -207,6 +207,56 @@ fn flushes_under_a_flood_let_nothing_out_by_a_route_or_an_egress_ip() -> Result<
     })
 }
 
+/// With `br_netfilter`, another program marks packets before the tc filters see them.
+#[test]
+fn another_programs_mark_routes_a_packet_but_passes_no_flush() -> Result<()> {
+    const RELOAD: &str = "flush ruleset
+    table ip other {
+        chain early { type filter hook prerouting priority -150
+            udp dport 5432-5433 meta mark set 1 meta priority set 0x10002
+        }
+        chain input { type filter hook input priority 0; meta mark 1 meta priority != 0x10002 drop; }
+    }\n";
+    scenario(|fabric| {
+        let (mut hosts, lan) = site(fabric)?;
+        let host = &mut hosts[0];
+        let external = Ipv4Addr::new(203, 0, 113, 2);
+        lan.netns().ip(&format!("address add {external} dev lo"))?;
+        let via = lan.address();
+        let route = format!("route add {external} via {via} table 9");
+        shell(host, &format!("ip {route}; ip rule add fwmark 1 table 9"))?;
+        let [free, jailed] = ["free", "jailed"].map(|name| attach(fabric, host, name));
+        let (free, jailed) = (free?, jailed?);
+        wait_reaches(jailed.netns(), via, SOON)?;
+        apply(fabric, host, POLICIES)?;
+
+        let servers = [server(lan.netns())?, server(host.netns())?];
+        let flows = [external, host.address()].map(|to| (jailed.netns(), to));
+        let flood = flood(&flows)?;
+        for number in 0..100 {
+            nft(host.netns(), RELOAD)?;
+            deadline::pause(Duration::from_millis(number * 7 % 40));
+        }
+        host.kill()?;
+        nft(host.netns(), RELOAD)?;
+        ensure!(!reaches(free.netns(), via)?);
+        host.launch(&[])?;
+
+        let client = udp(&free, 0)?;
+        for (netns, address) in [(lan.netns(), external), (host.netns(), host.address())] {
+            let allowed = netns.run(|| bind_udp([0, 0, 0, 0], PORT + 1))?;
+            allowed.set_read_timeout(Some(Duration::from_millis(200)))?;
+            deadline::until_true("a marked packet arrives", SOON, || {
+                client.send_to(b"?", (address, PORT + 1))?;
+                Ok(hears(&allowed))
+            })?;
+        }
+        flood.finish()?;
+        ensure!(!servers.iter().any(hears), "a forbidden packet arrives");
+        Ok(())
+    })
+}
+
 #[test]
 fn without_a_policy_a_flush_closes_only_the_way_through_the_host() -> Result<()> {
     scenario(|fabric| {

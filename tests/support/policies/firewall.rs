@@ -98,7 +98,7 @@ fn chain(table: &Table, name: &str, packet: &mut Packet, depth: usize) -> Verdic
                 }
                 Expression::Counter | Expression::UpdateSet(_) => true,
                 // These only count a packet that is about to be dropped.
-                Expression::SetMark | Expression::ConcatMark(_) | Expression::CountIn(_) => true,
+                Expression::SetMeta(_) | Expression::ConcatMark(_) | Expression::CountIn(_) => true,
                 Expression::OverRate(..) => false,
                 Expression::Value(value) => take(&mut taken, 0, value),
                 Expression::Meta(field) => take(&mut taken, 0, &meta(*field, packet)),
@@ -150,6 +150,7 @@ fn meta(field: Meta, packet: &Packet) -> Vec<u8> {
         Meta::GroupIn
         | Meta::GroupOut
         | Meta::Mark
+        | Meta::Priority
         | Meta::User
         | Meta::Length
         | Meta::PacketType

@@ -49,9 +49,14 @@ impl RuleBuilder {
 
     /// `meta mark set meta mark | <bits>`
     pub fn mark_or(self, bits: u32) -> Self {
-        self.load(META_MARK)
+        self.or(META_MARK, bits)
+    }
+
+    /// `<field> set <field> | <bits>`
+    pub fn or(self, field: Field, bits: u32) -> Self {
+        self.load(field)
             .push(Expression::Ored(bits.into_bytes()))
-            .push(META_MARK.store())
+            .push(field.store())
     }
 
     /// `meta mark set meta mark & <bits>`

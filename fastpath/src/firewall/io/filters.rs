@@ -353,17 +353,18 @@ impl Filters {
             Role::Port(detour) => (programs::LEAVING, programs::LINK_LOCAL, detour),
             Role::Sender(detour) => (programs::LEAVING, programs::LINK_LOCAL, Some(detour)),
         };
-        let program = match (role, classifier::loaded()) {
-            (Role::Sender(_), Some(classifier)) => Program::Extended(classifier),
-            _ => Program::Classic(redirect.map_or(none, |_| programs::FRAGMENTS)),
-        };
-        let arriving = self.filter(Hook::Ingress, arriving);
-        let fragments = tc::Filter {
+        let mut arriving = self.filter(Hook::Ingress, arriving);
+        let mut fragments = tc::Filter {
             handle: arriving.handle + 1,
-            program,
+            program: Program::Classic(redirect.map_or(none, |_| programs::FRAGMENTS)),
             redirect,
             ..arriving
         };
+        match (role, classifier::loaded()) {
+            (Role::Bridge, Some(loaded)) => arriving.program = loaded.arriving(),
+            (Role::Sender(_), Some(loaded)) => fragments.program = loaded.raw_frames(),
+            _ => {}
+        }
         [self.filter(Hook::Egress, leaving), fragments, arriving]
     }
 

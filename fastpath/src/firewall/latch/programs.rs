@@ -46,7 +46,7 @@ const DROP: sock_filter = step(RETURN, 0, 0, 2);
 const MATCH: sock_filter = step(RETURN, 0, 0, u32::MAX);
 const NO_MATCH: sock_filter = step(RETURN, 0, 0, 0);
 
-/// Drops the frames for this host that have no mark at all.
+/// Drops the frames for this host that have no mark at all. With eBPF, `classifier` is stricter.
 pub(crate) const ARRIVING: &[sock_filter] =
     &[step(WORD_AT, 0, 0, MARK), step(EQUAL, 0, 1, 0), DROP, PASS];
 

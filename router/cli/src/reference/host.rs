@@ -2,8 +2,8 @@
 
 use weft_fastpath::BridgeName;
 use weft_fastpath::pipeline::{
-    ANNOUNCER_LABELS, BASE_CHAINS, BaseChain, LABELS, MARKS, NATIVE_PRIORITY, ROUTING_RULES,
-    VERDICT_MARKS,
+    ANNOUNCER_LABELS, BASE_CHAINS, BaseChain, LABELS, MARKS, NATIVE_PRIORITY, PRIORITY_ARRIVED,
+    ROUTING_RULES, VERDICT_MARKS,
 };
 
 pub(super) fn page() -> String {
@@ -47,6 +47,10 @@ Outside Kubernetes, `send_redirects` is turned off for the bridge and for `all`.
 | Mark | Meaning |
 |---|---|
 {marks}
+A frame for this host that has a mark already gets the bit `{PRIORITY_ARRIVED:#x}` in its priority \
+instead,
+which the bridge's tc filter clears.
+
 ## Conntrack
 
 Policies cache their verdicts in the marks from `{VERDICT_MARKS:#x}` on, unless another \
