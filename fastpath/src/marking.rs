@@ -21,7 +21,7 @@ const CONFIRMED: &str = "confirmed";
 
 /// Adds a gated chain, and the map of the same name that leads every packet there.
 pub(crate) fn add_gated(part: &mut Table, name: &str, rules: Vec<Rule>) {
-    let elements = [0, MARK_JUDGED].map(|mark| Element::MarkChain(mark, name.to_owned()));
+    let elements = [0, MARK_JUDGED].map(|mark| Element::MarkChain(mark, name.into()));
     let map = Set {
         // With a size, the kernel takes its fastest hash table.
         size: 2,

@@ -123,7 +123,7 @@ impl BridgeName {
 
     /// Returns the name of a container's host veth.
     pub fn host_veth(&self, port: &PortId) -> String {
-        let text = format!("{}\0{}\0{}", self.0, port.id, port.ifname);
+        let text = [&*self.0, &port.id, &port.ifname].join("\0");
         format!("{}{:010x}", self.host_veths(), fnv1a(text.as_bytes()) >> 24)
     }
 }

@@ -29,7 +29,7 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use weft_nftables::field::{Field, TH_DPORT, TH_SPORT};
-use weft_nftables::{Chain, Element, IpVersion, Rule, RuleBuilder, Set, Table, state};
+use weft_nftables::{Chain, Element, IpVersion, Name, Rule, RuleBuilder, Set, Table, state};
 use weft_policy::{Direction, Policies};
 
 use crate::drops::with_counters;
@@ -114,7 +114,7 @@ struct Isolated<'a> {
     member: &'a Member,
     /// The names of the container's ingress and egress chains. A direction without a chain allows
     /// all connections.
-    chains: BTreeMap<Direction, String>,
+    chains: BTreeMap<Direction, Name>,
 }
 
 impl<'a> Isolated<'a> {
@@ -131,12 +131,12 @@ impl<'a> Isolated<'a> {
     }
 
     /// Returns the container's host veths on all bridges.
-    fn ports(&self) -> impl Iterator<Item = String> {
+    fn ports(&self) -> impl Iterator<Item = &str> {
         self.member
             .other_ports
             .iter()
-            .map(|port| port.host_veth.clone())
-            .chain(self.port.map(str::to_owned))
+            .map(|port| port.host_veth.as_str())
+            .chain(self.port)
     }
 }
 
@@ -190,7 +190,10 @@ impl Enforcement {
 
         let senders = isolated.iter();
         let senders = senders.filter(|one| one.is_enforced(Direction::Egress));
-        let senders = senders.flat_map(Isolated::ports).collect();
+        let senders = senders
+            .flat_map(Isolated::ports)
+            .map(String::from)
+            .collect();
         let ports = isolated.iter().filter_map(|one| one.port);
         let isolated: BTreeSet<String> = ports.map(str::to_owned).collect();
         let private = networks.private.keys();
@@ -336,10 +339,18 @@ impl Enforcement {
     /// Returns the `inet` part. It keeps its conntrack mark only if the table in the kernel has it
     /// already.
     pub(crate) fn packets_part(&self, found: Option<&Table>) -> Option<Table> {
-        let part = self.marks.add_to(self.packets.as_ref()?, &self.bridge);
-        let parts = vec![(pipeline::POLICY_FORWARD, Some(part.clone()))];
-        if ruleset::plan(pipeline::PACKETS, parts, found).is_empty() {
-            return Some(part);
+        let packets = self.packets.as_ref()?;
+        // Nearly every change shows in a set, which is much cheaper to compare than all rules.
+        let is_found = |(name, set): (&String, &Set)| {
+            let known = found.and_then(|found| found.sets.get(name));
+            known.is_some_and(|known| known.elements == set.elements)
+        };
+        if packets.sets.iter().all(is_found) {
+            let part = self.marks.add_to(packets, &self.bridge);
+            let parts = vec![(pipeline::POLICY_FORWARD, Some(part.clone()))];
+            if ruleset::plan(pipeline::PACKETS, parts, found).is_empty() {
+                return Some(part);
+            }
         }
         self.packets_to_write()
     }
@@ -474,14 +485,17 @@ impl Lookups {
 /// Builds the verdict map from container addresses to chains. If two containers share an address,
 /// the last one wins.
 fn map(isolated: &[Isolated<'_>], direction: Direction, kind: PacketKind) -> Set {
+    let mut names = BTreeMap::<_, Name>::new();
     let mut chains = BTreeMap::new();
     for one in isolated {
         let Some(chain) = one.chains.get(&direction) else {
             continue;
         };
+        let name = names.entry(chain);
+        let name = name.or_insert_with(|| kind.name(chain).into());
         for address in &one.member.addresses {
             if IpVersion::of(*address) == kind.ip {
-                chains.insert(*address, kind.name(chain));
+                chains.insert(*address, name.clone());
             }
         }
     }

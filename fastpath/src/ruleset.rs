@@ -14,6 +14,7 @@
 //! a restarted router keeps its policies until it knows them again, a rejected part keeps its last
 //! good rules, and a small change does not compare the whole host.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -54,9 +55,12 @@ pub(crate) fn plan(
 
     let prefixes = prefixes(table);
     let is_planned = |name: &str, is_base| is_base || given.contains(owner(&prefixes, name));
-    let actual = found.map(|found| select(found, is_planned));
+    let actual = found.map(|found| match prefixes.is_subset(&given) {
+        true => Cow::Borrowed(found),
+        false => Cow::Owned(select(found, is_planned)),
+    });
     let summary = "the table is missing";
-    let mut changes = Table::plan_parts(Some(&desired), actual.as_ref(), table.what, summary);
+    let mut changes = Table::plan_parts(Some(&desired), actual.as_deref(), table.what, summary);
     if let ([TableChange::Replace { table, .. }], Some(found)) = (&mut changes[..], found) {
         let kept = select(found, |name, is_base| !is_planned(name, is_base));
         merge(table, kept);

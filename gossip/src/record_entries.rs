@@ -226,17 +226,19 @@ impl RecordEntries {
             kind: entry.kind,
             id: Blob(entry.id.to_vec()),
         };
+        // Both sides are sorted by key, so one pass compares them.
         let mut changes = Changes::new();
+        let mut old = old.iter().peekable();
         for entry in self.iter() {
-            if old.value(entry.kind, entry.id) != Some(entry.value) {
+            while let Some(deleted) = old.next_if(|one| one.key() < entry.key()) {
+                changes.insert(key(deleted), None);
+            }
+            let before = old.next_if(|one| one.key() == entry.key());
+            if before.is_none_or(|before| before.value != entry.value) {
                 changes.insert(key(entry), Some(Blob(entry.value.to_vec())));
             }
         }
-        for entry in old.iter() {
-            if self.value(entry.kind, entry.id).is_none() {
-                changes.insert(key(entry), None);
-            }
-        }
+        changes.extend(old.map(|deleted| (key(deleted), None)));
         changes
     }
 

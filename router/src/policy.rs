@@ -58,9 +58,7 @@ use weft_fastpath::{
 };
 use weft_gossip::{CatchUp, ClusterEntries, Mesh, PeerName};
 use weft_ipam::arbiter::Timestamp;
-use weft_policy::{
-    Direction, Membership, Node, PodIndex, Policies, fit_into_kernel, mark_image_labels,
-};
+use weft_policy::{Direction, Membership, Node, PodIndex, Policies, fit_into_kernel};
 
 use crate::config::Settings;
 use crate::containers::Containers;
@@ -160,7 +158,7 @@ pub struct PolicyStart {
 /// All containers that policies can select.
 pub(crate) struct Workloads<'a> {
     /// The connected containers of this host.
-    here: Vec<LocalContainer>,
+    here: Vec<LocalContainer<'a>>,
     /// The containers on all hosts, except Kubernetes pods, which `weft-kube` reports with the
     /// policies.
     names: &'a NameIndex,
@@ -174,18 +172,19 @@ pub(crate) struct Workloads<'a> {
 
 impl<'a> Workloads<'a> {
     pub(crate) fn new(
-        containers: &Containers,
+        containers: &'a Containers,
         names: &'a NameIndex,
         others: &'a SecondaryInterfaces,
         settings: &Settings,
     ) -> Self {
-        let local = |attachment: &Attachment| LocalContainer {
-            id: attachment.key.id.clone(),
-            names: attachment.names.iter().cloned().collect(),
+        let local = |attachment: &'a Attachment| LocalContainer {
+            id: &attachment.key.id,
+            names: &attachment.names,
             further_names: containers.sibling_names(attachment).further,
-            labels: mark_image_labels(&attachment.labels, &attachment.image_labels),
+            labels: &attachment.labels,
+            image_labels: &attachment.image_labels,
             membership: networks::membership(&attachment.registration),
-            pod: attachment.pod_name().cloned(),
+            pod: attachment.pod_name(),
             host_veth: attachment.key.host_veth(settings),
             addresses: containers.all_addresses(attachment),
             link_local: attachment.mac.link_local().into(),
@@ -228,16 +227,17 @@ impl<'a> Workloads<'a> {
 
 /// A container of this host.
 #[derive(Debug)]
-struct LocalContainer {
-    id: String,
-    names: Vec<String>,
+struct LocalContainer<'a> {
+    id: &'a str,
+    names: &'a BTreeSet<String>,
     /// The names that it has only on its other networks.
     further_names: Box<[String]>,
-    /// Those of its image are marked.
-    labels: ContainerLabels,
+    labels: &'a ContainerLabels,
+    /// The keys of those that come from its image.
+    image_labels: &'a BTreeSet<String>,
     membership: Option<Arc<Membership>>,
     /// The container's Kubernetes pod name, if it is a pod.
-    pod: Option<PodName>,
+    pod: Option<&'a PodName>,
     /// The name of the container's host veth.
     host_veth: Option<String>,
     addresses: BTreeSet<IpAddr>,
@@ -794,7 +794,7 @@ impl PolicyEngine {
     /// Sorts the local containers into those with a permit, by host veth, and those without.
     fn admit<'a>(
         &self,
-        containers: impl Iterator<Item = (&'a LocalContainer, Endpoints)>,
+        containers: impl Iterator<Item = (&'a LocalContainer<'a>, Endpoints)>,
     ) -> (BTreeMap<String, Member>, Vec<Closed>) {
         let admission = Admission {
             missing_applied: self.missing_applied,

@@ -157,7 +157,7 @@ pub(crate) fn counted_elements(message: &[u8], key: Key) -> impl Iterator<Item =
 /// Decodes a verdict map element that jumps to a chain.
 fn chain_of(found: &[u8], key: Element) -> Option<Element> {
     let verdict = attribute(attribute(found, NFTA_SET_ELEM_DATA)?, NFTA_DATA_VERDICT)?;
-    let chain = text(verdict, NFTA_VERDICT_CHAIN)?;
+    let chain = text(verdict, NFTA_VERDICT_CHAIN)?.into();
     if number(verdict, NFTA_VERDICT_CODE)? != NFT_JUMP {
         return None;
     }

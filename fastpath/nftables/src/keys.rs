@@ -221,7 +221,7 @@ fn known_element(bytes: &[u8], key: Key) -> Option<Element> {
         Key::Mac => Element::Mac(*bytes.first_chunk()?),
         Key::Protocol => Element::Protocol(u8::from_be_bytes(exactly(bytes)?)),
         Key::Port => Element::Port(u16::from_be_bytes(exactly(bytes)?)),
-        Key::Interface => Element::Interface(until_zero(&exactly::<INTERFACE>(bytes)?)),
+        Key::Interface => Element::Interface(until_zero(&exactly::<INTERFACE>(bytes)?).into()),
         Key::Ipv4Pair => {
             let (first, second) = bytes.split_first_chunk::<4>()?;
             Element::Ipv4Pair((*first).into(), exactly::<4>(second)?.into())
@@ -232,20 +232,24 @@ fn known_element(bytes: &[u8], key: Key) -> Option<Element> {
         }
         Key::InterfaceMac | Key::InterfaceNdpMac => {
             let (name, rest) = bytes.split_at_checked(INTERFACE)?;
-            Element::InterfaceMac(until_zero(name), *rest.first_chunk()?)
+            Element::InterfaceMac(until_zero(name).into(), *rest.first_chunk()?)
         }
         Key::InterfaceIpv4 | Key::InterfaceIpv6 | Key::InterfaceNdpTarget => {
             let (name, rest) = bytes.split_at_checked(INTERFACE)?;
-            Element::InterfaceAddress(until_zero(name), address(rest)?)
+            Element::InterfaceAddress(until_zero(name).into(), address(rest)?)
         }
         Key::InterfaceMacIpv4 => {
             let (name, rest) = bytes.split_at_checked(INTERFACE)?;
             let address = *rest.last_chunk::<4>()?;
-            Element::InterfaceMacIpv4(until_zero(name), *rest.first_chunk()?, address.into())
+            Element::InterfaceMacIpv4(
+                until_zero(name).into(),
+                *rest.first_chunk()?,
+                address.into(),
+            )
         }
         Key::InterfaceMark => {
             let (name, mark) = bytes.split_last_chunk()?;
-            Element::InterfaceMark(until_zero(name), u32::from_ne_bytes(*mark))
+            Element::InterfaceMark(until_zero(name).into(), u32::from_ne_bytes(*mark))
         }
         Key::AddressMark(_) => {
             let (octets, mark) = bytes.split_last_chunk()?;

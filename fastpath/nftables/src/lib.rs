@@ -103,6 +103,6 @@ pub use module::{has_expression, request_bridge_netfilter};
 pub use nat::{NatMap, Translation};
 pub use table::{
     Base, Bound, Chain, Count, CtDirection, CtKey, Element, Expression, Family, Header, Key, Limit,
-    Meta, Rule, Set, Table, TableId, TableState, state, status,
+    Meta, Name, Rule, Set, Table, TableId, TableState, state, status,
 };
 pub use value::{IpPattern, Label, Pattern, Value};

@@ -26,7 +26,7 @@ impl Table {
             if set.flags & NFT_SET_MAP != 0 {
                 let elements = set.elements.iter().map(|mut element| {
                     if let Element::Chain(_, chain) | Element::MarkChain(_, chain) = &mut element {
-                        chain.insert_str(0, prefix);
+                        *chain = format!("{prefix}{chain}").into();
                     }
                     element
                 });

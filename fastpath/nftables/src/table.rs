@@ -17,6 +17,10 @@ use crate::ip_version::IpVersion;
 use crate::nat::{NatMap, Translation};
 use crate::uapi::{NFT_SET_EVAL, NFT_SET_INTERVAL, NFT_SET_MAP, NFT_SET_TIMEOUT};
 
+/// The name of an interface or a chain in an [`Element`]. Each container has some twenty elements,
+/// so a copy of one allocates nothing.
+pub type Name = smol_str::SmolStr;
+
 /// Identifies a table by family and name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TableId {
@@ -524,7 +528,7 @@ impl Set {
     }
 
     /// A static set of interface names.
-    pub fn interfaces(names: impl IntoIterator<Item = impl Into<String>>) -> Self {
+    pub fn interfaces(names: impl IntoIterator<Item = impl Into<Name>>) -> Self {
         let elements = names
             .into_iter()
             .map(|name| Element::Interface(name.into()));
@@ -691,9 +695,9 @@ pub enum Element {
     /// An (IPv4 address, MAC) key and the next-hop MAC that it maps to.
     NextMac(Ipv4Addr, [u8; 6], [u8; 6]),
     /// An address and the chain that a verdict map jumps to for it.
-    Chain(IpAddr, String),
+    Chain(IpAddr, Name),
     /// The same for a mark.
-    MarkChain(u32, String),
+    MarkChain(u32, Name),
     /// The start (inclusive) or end (exclusive) of an address interval.
     Bound(IpAddr, Bound),
     /// The start (inclusive) or end (exclusive) of a port interval.
@@ -703,17 +707,17 @@ pub enum Element {
     /// A connection mark.
     Mark(u32),
     /// An interface name.
-    Interface(String),
+    Interface(Name),
     /// A port.
     Port(u16),
     /// An interface name and a MAC address.
-    InterfaceMac(String, [u8; 6]),
+    InterfaceMac(Name, [u8; 6]),
     /// An interface name and an address.
-    InterfaceAddress(String, IpAddr),
+    InterfaceAddress(Name, IpAddr),
     /// An interface name, a MAC address and an IPv4 address.
-    InterfaceMacIpv4(String, [u8; 6], Ipv4Addr),
+    InterfaceMacIpv4(Name, [u8; 6], Ipv4Addr),
     /// An interface name and a packet mark.
-    InterfaceMark(String, u32),
+    InterfaceMark(Name, u32),
     /// An address and a packet mark.
     AddressMark(IpAddr, u32),
     /// The protocol, the client and the server of a connection.

@@ -82,7 +82,7 @@ impl Reading {
 )]
 fn subject_and_mark(element: &Element) -> Option<(Subject, u32)> {
     match element {
-        Element::InterfaceMark(port, mark) => Some((Subject::Port(port.clone()), *mark)),
+        Element::InterfaceMark(port, mark) => Some((Subject::Port(port.to_string()), *mark)),
         Element::AddressMark(address, mark) => Some((Subject::Address(*address), *mark)),
         _ => None,
     }

@@ -548,7 +548,7 @@ impl Firewall {
             .unwrap_or_default()
         {
             if let Element::InterfaceAddress(port, target) = element {
-                requests.push((port, target));
+                requests.push((port.into(), target));
             }
         }
         requests

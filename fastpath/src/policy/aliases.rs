@@ -24,7 +24,7 @@ pub(super) fn add_to(table: &mut Table, members: &BTreeMap<String, Member>) -> V
         if addresses().any(|address| IpVersion::of(*address) == ip) {
             let aliases = add_addresses(&mut table.sets, "aliases", ip, addresses());
             let bridges = ip.name("alias-bridges");
-            let pairs = ports().map(|port| (port.bridge.clone(), &port.addresses));
+            let pairs = ports().map(|port| (port.bridge.as_str(), &port.addresses));
             table.add_set(&bridges, with_addresses(ip, pairs));
             rules.push(
                 Rule::new(DropReason::InboundSpoofed)

@@ -26,7 +26,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use weft_nftables::{Chain, IpVersion, Rule, RuleBuilder, Table, status};
+use weft_nftables::{Chain, IpVersion, Name, Rule, RuleBuilder, Table, status};
 use weft_policy::{Action, Direction, Policies, Policy, Tier};
 use weft_problem::DropReason;
 
@@ -49,6 +49,7 @@ type Selection = Vec<usize>;
 type Sharing = BTreeMap<Selection, BTreeSet<IpAddr>>;
 
 /// The policies that select a container, by tier.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Tiers {
     admin: Selection,
     network: Selection,
@@ -127,16 +128,20 @@ impl<'a> Chains<'a> {
             .map(|one| self.tiers(one.member, direction))
             .collect();
         let shared = self.share_large(containers, &tiers, direction);
-        for (container, tiers) in containers.iter_mut().zip(tiers) {
-            // The last tier is built first, because the admin tier needs its name. The baseline
-            // applies only if no `NetworkPolicy` selects the container.
-            let last = match shared.get(&tiers.network) {
-                Some(chain) => Some(chain.clone()),
-                None if tiers.network.is_empty() => self.tier(direction, tiers.baseline, None),
-                None => self.tier(direction, tiers.network, None),
-            };
-            if let Some(first) = self.tier(direction, tiers.admin, last) {
-                container.chains.insert(direction, first);
+        let mut firsts = BTreeMap::new();
+        for (container, tiers) in containers.iter_mut().zip(&tiers) {
+            let first = firsts.entry(tiers).or_insert_with(|| {
+                // The last tier is built first, because the admin tier needs its name. The baseline
+                // applies only if no `NetworkPolicy` selects the container.
+                let last = match shared.get(&tiers.network) {
+                    Some(chain) => Some(chain.clone()),
+                    None if tiers.network.is_empty() => self.tier(direction, &tiers.baseline, None),
+                    None => self.tier(direction, &tiers.network, None),
+                };
+                self.tier(direction, &tiers.admin, last).map(Name::from)
+            });
+            if let Some(first) = first {
+                container.chains.insert(direction, first.clone());
             }
         }
     }
@@ -163,17 +168,17 @@ impl<'a> Chains<'a> {
     fn tier(
         &mut self,
         direction: Direction,
-        selection: Selection,
+        selection: &[usize],
         next: Option<String>,
     ) -> Option<String> {
-        let Some(first) = self.each(&selection).next() else {
+        let Some(first) = self.each(selection).next() else {
             return next;
         };
-        let key = (direction, selection, next);
+        let key = (direction, selection.to_vec(), next);
         if let Some(known) = self.known.get(&key) {
             return Some(known.clone());
         }
-        let (_, selection, next) = &key;
+        let (.., next) = &key;
         let chain = self.add(direction.as_str(), |this, kind| {
             let scope = Scope::new(direction, kind);
             let next = next.as_ref().map(|next| kind.name(next));

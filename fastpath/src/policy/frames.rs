@@ -63,7 +63,7 @@ pub(super) fn table(
     for ip in IpVersion::ALL {
         let own = receivers().flat_map(|one| one.ports().map(|port| (port, &one.member.addresses)));
         let private = networks.private.iter();
-        let own = own.chain(private.map(|(name, port)| (name.clone(), &port.addresses)));
+        let own = own.chain(private.map(|(name, port)| (name.as_str(), &port.addresses)));
         table.add_set(ip.name("own"), with_addresses(ip, own));
         // Allow all of a container's addresses on its secondary ports: replies to VIP clients
         // follow the default route, but carry the container's Weft address as their source.
@@ -71,7 +71,7 @@ pub(super) fn table(
             one.member
                 .other_ports
                 .iter()
-                .map(|port| (port.host_veth.clone(), &one.member.addresses))
+                .map(|port| (port.host_veth.as_str(), &one.member.addresses))
         });
         table.add_set(ip.name("sources"), with_addresses(ip, sources));
     }
@@ -94,13 +94,13 @@ pub(super) fn table(
 /// Builds a set of (bridge port name, IP address) pairs for one IP version.
 pub(super) fn with_addresses<'a>(
     ip: IpVersion,
-    ports: impl Iterator<Item = (String, &'a BTreeSet<IpAddr>)>,
+    ports: impl Iterator<Item = (&'a str, &'a BTreeSet<IpAddr>)>,
 ) -> Set {
     let pairs = ports.flat_map(|(port, addresses)| {
         let addresses = addresses
             .iter()
             .filter(move |address| IpVersion::of(**address) == ip);
-        addresses.map(move |address| Element::InterfaceAddress(port.clone(), *address))
+        addresses.map(move |address| Element::InterfaceAddress(port.into(), *address))
     });
     let key = match ip {
         IpVersion::V4 => Key::InterfaceIpv4,

@@ -15,7 +15,9 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use weft_nftables::ether_type::{ARP, IPV4, IPV6};
 use weft_nftables::field::OIFNAME;
-use weft_nftables::{Chain, Element, Elements, IpVersion, Rule, RuleBuilder, Set, Table, status};
+use weft_nftables::{
+    Chain, Element, Elements, IpVersion, Name, Rule, RuleBuilder, Set, Table, status,
+};
 use weft_policy::{Block, Direction, Membership, Networks, ranges};
 use weft_problem::DropReason;
 
@@ -115,7 +117,7 @@ impl Layout {
         }
         if let Some(hash) = self.hashes.get(&member.network) {
             placed.packets.push((servers(hash, ip), element()));
-            let chain = Element::Chain(address, receivers(hash));
+            let chain = Element::Chain(address, receivers(hash).into());
             placed.frames.push((ip.name(SENDERS), chain));
         }
         if member.is_private && self.has_shared {
@@ -357,6 +359,7 @@ fn add_chains(
         let rules = rules.chain([stranger.goto(next)]);
         table.add_chain(&name, Chain::regular(Vec::from_iter(rules)));
         let own = addresses.iter().filter(|own| IpVersion::of(**own) == ip);
+        let name = Name::from(name);
         chains.extend(own.map(|own| (*own, name.clone())));
     }
     let elements = chains

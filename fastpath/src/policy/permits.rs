@@ -139,7 +139,7 @@ impl Permits {
         let mut limited = self.clone();
         limited
             .ports
-            .retain(|port| may_add(port) || has(PERMITS, Element::Interface(port.clone())));
+            .retain(|port| may_add(port) || has(PERMITS, Element::Interface(port.into())));
         limited.stamp = self
             .stamp
             .filter(|stamp| has(STAMP.0, Element::Mark(*stamp)));
@@ -147,7 +147,7 @@ impl Permits {
         let closed = found.sets.get(CLOSED).into_iter();
         for element in closed.flat_map(|set| set.elements.iter()) {
             if let Element::Interface(port) = element {
-                limited.closed_elsewhere.insert(port);
+                limited.closed_elsewhere.insert(port.into());
             }
         }
         limited
@@ -156,7 +156,7 @@ impl Permits {
 
 /// Whether these changes to the table open a port.
 pub(crate) fn opens(changes: &[TableChange], port: &str) -> bool {
-    let port = Element::Interface(port.to_owned());
+    let port = Element::Interface(port.into());
     let is = |set: &str, name| set.strip_prefix(pipeline::PERMITS_IN.prefix()) == Some(name);
     changes.iter().any(|change| {
         if let TableChange::Add { set, elements, .. } = change {

@@ -247,7 +247,7 @@ fn a_remote_backend_is_enforced_even_if_local_containers_share_a_chain() {
                 };
                 (address == IpAddr::from([10, 0, 0, at])).then_some(name)
             });
-        &table.chains[&name.unwrap()]
+        &table.chains[name.unwrap().as_str()]
     };
     assert_eq!(chain_of(1), chain_of(2));
     // A shared chain drops only packets to the containers that it was built for.

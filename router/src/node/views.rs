@@ -116,7 +116,7 @@ impl Node {
             return Some("policies");
         }
 
-        if sent.local != self.desired_host() {
+        if *sent.local != self.desired_host() {
             return Some("links and rules");
         }
         let published = network.mesh.own_record().entries.get(&()).readable();

@@ -14,7 +14,9 @@ use blake2::{Blake2s256, Digest as _};
 use weft_api::{ApiError, Code, Problem};
 use weft_gossip::schema::Read;
 use weft_gossip::{ClusterEntries, ClusterEntry, RecordEntry as _};
-use weft_policy::{Kind, Object, Objects, Pod, Policies, is_namespace, namespace_of};
+use weft_policy::{
+    Kind, Object, Objects, Pod, Policies, is_namespace, mark_image_labels, namespace_of,
+};
 
 use super::entries::{AppliedPolicy, PolicyHash};
 use super::nodes::{Nodes, add_plain_containers};
@@ -225,7 +227,7 @@ impl AppliedPolicies {
         for (pod, container) in objects.pods.iter_mut().zip(&workloads.here) {
             // Any admin can apply a policy, which must not override Kubernetes policies.
             if has_kubernetes && container.pod.is_some() {
-                *pod = Pod::unselectable(container.id.clone(), container.addresses.clone());
+                *pod = Pod::unselectable(container.id.to_owned(), container.addresses.clone());
             }
         }
         let first = policies.endpoints.len();
@@ -360,13 +362,14 @@ fn with_containers(
 }
 
 /// Describes a local container as a pod that policies can select.
-pub(super) fn pod(container: &LocalContainer) -> Pod {
+pub(super) fn pod(container: &LocalContainer<'_>) -> Pod {
     let names = container.names.iter().chain(&container.further_names);
+    let labels = mark_image_labels(container.labels, container.image_labels);
     Pod::container(
-        container.id.clone(),
-        namespace(&container.names),
-        built_in_labels(Some(&container.id), names),
-        &container.labels,
+        container.id.to_owned(),
+        namespace(container.names),
+        built_in_labels(Some(container.id), names),
+        &labels,
         container.addresses.clone(),
     )
 }

@@ -46,11 +46,11 @@ pub(super) fn proxies(workloads: &Workloads<'_>) -> BTreeSet<IpAddr> {
 /// Returns the ids of the Docker containers that may not query every resolver. Any restriction
 /// counts, because the router does not know to which resolvers Docker forwards.
 pub(super) fn restricted_dns(
-    here: &[LocalContainer],
+    here: &[LocalContainer<'_>],
     policies: &Policies,
     members: &BTreeMap<String, Member>,
 ) -> BTreeSet<String> {
-    let is_unrestricted = |one: &LocalContainer| {
+    let is_unrestricted = |one: &LocalContainer<'_>| {
         let member = one
             .host_veth
             .as_ref()
@@ -61,7 +61,7 @@ pub(super) fn restricted_dns(
     };
     here.iter()
         .filter(|one| one.is_docker && !is_unrestricted(one))
-        .map(|one| one.id.clone())
+        .map(|one| one.id.to_owned())
         .collect()
 }
 

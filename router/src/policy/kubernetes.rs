@@ -217,7 +217,7 @@ impl Kubernetes {
     /// endpoint in them.
     pub(super) fn with_containers(
         &mut self,
-        here: &[LocalContainer],
+        here: &[LocalContainer<'_>],
     ) -> (Policies, Vec<Option<u32>>) {
         let mut policies = self.policies.clone().unwrap_or_default();
         if policies.policies.is_empty() {
@@ -243,7 +243,7 @@ impl Kubernetes {
 }
 
 /// Returns each container's index in `policies.endpoints`, if it has one.
-fn find_endpoints(policies: &Policies, here: &[LocalContainer]) -> Vec<Option<u32>> {
+fn find_endpoints(policies: &Policies, here: &[LocalContainer<'_>]) -> Vec<Option<u32>> {
     let names: BTreeMap<&str, u32> = policies
         .endpoints
         .iter()
@@ -254,7 +254,7 @@ fn find_endpoints(policies: &Policies, here: &[LocalContainer]) -> Vec<Option<u3
     let owners: BTreeMap<&IpAddr, u32> = indexed
         .flat_map(|(one, at)| one.addresses.iter().map(move |address| (address, at)))
         .collect();
-    let find = |one: &LocalContainer| match &one.pod {
+    let find = |one: &LocalContainer<'_>| match &one.pod {
         Some(pod) => names.get(pod.to_string().as_str()).copied(),
         // A container that has no pod name is matched to an endpoint by its address.
         None => one
@@ -296,10 +296,11 @@ mod tests {
         let new = LocalContainer {
             further_names: Box::default(),
             membership: None,
-            id: "new".to_owned(),
-            names: Vec::new(),
-            labels: weft_api::ContainerLabels::new(),
-            pod: Some(PodName {
+            id: "new",
+            names: &BTreeSet::new(),
+            labels: &weft_api::ContainerLabels::new(),
+            image_labels: &BTreeSet::new(),
+            pod: Some(&PodName {
                 namespace: "a".to_owned(),
                 name: "new".to_owned(),
             }),

@@ -89,7 +89,7 @@ impl NetworkTracker {
 
     /// Whether a container was on a private network, whose name was lost: with the state, or in a
     /// crash before it was saved.
-    pub(super) fn has_lost_network(&self, container: &LocalContainer) -> bool {
+    pub(super) fn has_lost_network(&self, container: &LocalContainer<'_>) -> bool {
         (container.is_docker || matches!(container.identity, Identification::Lost { .. }))
             && container.membership.is_none()
             && !container.addresses.is_disjoint(&self.formerly_private)
@@ -146,7 +146,7 @@ impl NetworkTracker {
         all
     }
 
-    fn membership(&self, container: &LocalContainer) -> Option<Arc<Membership>> {
+    fn membership(&self, container: &LocalContainer<'_>) -> Option<Arc<Membership>> {
         if !self.has_lost_network(container) {
             return container.membership.clone();
         }

@@ -31,7 +31,7 @@ pub(super) enum GapKind {
 }
 
 impl Gap {
-    pub(super) fn new(container: &LocalContainer, kind: GapKind) -> Self {
+    pub(super) fn new(container: &LocalContainer<'_>, kind: GapKind) -> Self {
         Self {
             container: container.shown(),
             addresses: container.addresses.clone(),
@@ -128,7 +128,7 @@ pub(super) fn addresses(
 /// Maps the addresses of `members` on non-Weft bridges to their Weft addresses, of the same IP
 /// version if possible.
 pub(super) fn aliases(
-    here: &[LocalContainer],
+    here: &[LocalContainer<'_>],
     members: &BTreeMap<String, Member>,
 ) -> BTreeMap<IpAddr, IpAddr> {
     let mut aliases = BTreeMap::new();
@@ -152,7 +152,7 @@ pub(super) fn aliases(
 
 /// Lists the interfaces of these containers on which policies are not enforced.
 pub(super) fn gaps(
-    here: &[LocalContainer],
+    here: &[LocalContainer<'_>],
     enforcement: &Enforcement,
     others: &SecondaryInterfaces,
 ) -> Vec<Gap> {

@@ -116,7 +116,7 @@ impl Wait {
 }
 
 /// A container of which the router knows everything that the policies can select on.
-struct Identified<'a>(&'a LocalContainer);
+struct Identified<'a>(&'a LocalContainer<'a>);
 
 /// A container's endpoints in policies that are known to be those of the cluster. There are none if
 /// no policy exists.
@@ -166,7 +166,7 @@ impl Admission<'_> {
     /// Returns a container's permit, or what it waits for.
     pub(super) fn admit(
         &self,
-        container: &LocalContainer,
+        container: &LocalContainer<'_>,
         endpoints: Endpoints,
     ) -> Result<Member, Wait> {
         // Kubernetes identifies a pod by its address if the router has lost the pod's name.
@@ -184,7 +184,7 @@ impl Admission<'_> {
     /// Checks that the container's identity is final, if anything depends on it.
     fn identify<'a>(
         &self,
-        container: &'a LocalContainer,
+        container: &'a LocalContainer<'a>,
         is_pod: bool,
     ) -> Result<Identified<'a>, Wait> {
         let has_lost_network = self.networks.has_lost_network(container);
@@ -202,17 +202,14 @@ impl Admission<'_> {
     /// Checks that the router has every policy that could select the container.
     fn policies(
         &self,
-        container: &LocalContainer,
+        container: &LocalContainer<'_>,
         is_pod: bool,
         endpoints: Endpoints,
     ) -> Result<KnownPolicies, Wait> {
         let is_lost = matches!(container.identity, Identification::Lost { .. });
         let lacks_all = self.had_policy && self.kubernetes.is_awaited() && (is_pod || is_lost);
         let lacks_pod = endpoints.kubernetes.is_none()
-            && container
-                .pod
-                .as_ref()
-                .is_some_and(|pod| !self.kubernetes.knows(pod));
+            && container.pod.is_some_and(|pod| !self.kubernetes.knows(pod));
         // Unreadable policies may select any container, by its address.
         if lacks_all || lacks_pod || self.kubernetes.has_only_unreadable() {
             return Err(Wait::Kubernetes);
@@ -225,7 +222,7 @@ impl Admission<'_> {
         {
             return Err(wait);
         }
-        let namespace = names::namespace(&container.names);
+        let namespace = names::namespace(container.names);
         if !is_pod && self.applied.lacks_policy_for(namespace) {
             return Err(Wait::Readable);
         }

@@ -80,7 +80,7 @@ impl Resolved {
     /// the result of the previous update.
     pub(super) fn log_permit(
         &self,
-        container: &LocalContainer,
+        container: &LocalContainer<'_>,
         host_veth: &str,
         wait: Option<Wait>,
     ) {
@@ -440,12 +440,12 @@ impl Listing {
     }
 }
 
-impl LocalContainer {
+impl LocalContainer<'_> {
     /// Returns the container's display name: its pod name, else one of its names, else its id.
     pub(super) fn shown(&self) -> String {
-        let pod = self.pod.as_ref().map(PodName::to_string);
-        pod.or_else(|| best_name(&self.names))
-            .unwrap_or_else(|| self.id.clone())
+        let pod = self.pod.map(PodName::to_string);
+        pod.or_else(|| best_name(self.names))
+            .unwrap_or_else(|| self.id.to_owned())
     }
 }
 

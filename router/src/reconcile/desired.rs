@@ -87,7 +87,13 @@ impl DesiredHost {
         let bridge = |links: &Desired| Desired {
             ports: BTreeMap::new(),
             neighbours: BTreeMap::new(),
-            ..links.clone()
+            bridge: links.bridge.clone(),
+            addresses: links.addresses.clone(),
+            ranges: links.ranges.clone(),
+            vxlan: links.vxlan.clone(),
+            remotes: links.remotes.clone(),
+            inherited: links.inherited.clone(),
+            ..*links
         };
         // VIPs need the containers' non-Weft interfaces, which are discovered with the links.
         bridge(&self.links) != bridge(&other.links)
@@ -109,7 +115,7 @@ pub struct DesiredKernel {
     /// The VXLAN network identifier, the same on every host; `None` without fastpath.
     pub vni: Option<u32>,
     /// The links and the firewall.
-    pub local: DesiredHost,
+    pub local: Arc<DesiredHost>,
     /// The peers that have FDB entries.
     pub remotes: Remotes,
     /// The FDB entries left by the router's previous run for peers that this run does not know yet.
@@ -208,22 +214,22 @@ impl DesiredKernel {
         changed.gone.extend(update.gone);
         changed.neighbours.extend(update.neighbours);
         if let Some(enforcement) = update.enforcement {
-            self.local.enforcement = enforcement;
+            Arc::make_mut(&mut self.local).enforcement = enforcement;
             changed.address_sets = true;
         }
         if let Some(vips) = update.vips {
-            self.local.rules.vips = *vips;
+            Arc::make_mut(&mut self.local).rules.vips = *vips;
             changed.backends = true;
         }
         if let Some(host) = update.host {
-            self.replace_host(*host, changed);
+            self.replace_host(host, changed);
         }
         for (id, (before, after)) in self.remotes.update(update.remotes) {
             self.remote_changed(id, before, after, changed);
         }
     }
 
-    fn replace_host(&mut self, host: DesiredHost, changed: &mut Changed) {
+    fn replace_host(&mut self, host: Arc<DesiredHost>, changed: &mut Changed) {
         // The bridge would answer ARP requests for a local address with the MAC address of its
         // former, remote user.
         for address in &host.rules.local_addresses {
@@ -231,7 +237,7 @@ impl DesiredKernel {
             changed.entries |= stale.is_some();
         }
 
-        let mut before = std::mem::replace(&mut self.local, host);
+        let mut before = Arc::unwrap_or_clone(std::mem::replace(&mut self.local, host));
         let after = &self.local;
         // The used prefixes need only their own table written, so they are not compared below.
         changed.leaks |= before.rules.leaks != after.rules.leaks;
@@ -242,9 +248,8 @@ impl DesiredKernel {
             self.inherited
                 .neighbours
                 .retain(|address, _| !before.links.neighbours.contains_key(address));
-            changed
-                .old_local_neighbours
-                .get_or_insert_with(|| before.links.neighbours.clone());
+            let old = std::mem::take(&mut before.links.neighbours);
+            changed.old_local_neighbours.get_or_insert(old);
         }
 
         changed.tables |= before.rules != after.rules || before.enforcement != after.enforcement;
@@ -550,7 +555,7 @@ impl DesiredKernel {
     #[must_use]
     pub fn filter(&self) -> Filter {
         let ports = self.ports;
-        let DesiredHost { links, rules, .. } = &self.local;
+        let DesiredHost { links, rules, .. } = &*self.local;
 
         let mut filter = Filter::new(ports.vxlan);
         if self.vni.is_none() {

@@ -31,7 +31,7 @@ pub struct KernelUpdate {
     /// The generation, which counts from 1 in each run.
     pub generation: u64,
     /// The links and the firewall of this host; `None` if they are unchanged.
-    pub host: Option<Box<DesiredHost>>,
+    pub host: Option<Arc<DesiredHost>>,
     /// The policy rules, if only the addresses in their sets have changed.
     pub enforcement: Option<Arc<Enforcement>>,
     /// The VIPs, if only their backends or egress clients have changed.
@@ -189,7 +189,7 @@ pub(crate) struct UpdateTracker {
     /// Whether this host's links or firewall may have changed since the last update was sent.
     is_host_due: bool,
     /// The links and the firewall that the reconciler has.
-    host: Option<DesiredHost>,
+    host: Option<Arc<DesiredHost>>,
     next: KernelUpdate,
     /// The held calls, each with the generation that it waits for.
     waiting: Vec<(u64, CallId, Pending)>,
@@ -281,13 +281,14 @@ impl UpdateTracker {
         let next = &mut self.next;
         if let Some(sent) = &mut self.host {
             if let Some(enforcement) = &next.enforcement {
-                sent.enforcement = Arc::clone(enforcement);
+                Arc::make_mut(sent).enforcement = Arc::clone(enforcement);
             }
             if let Some(vips) = &next.vips {
-                sent.rules.vips.clone_from(vips);
+                Arc::make_mut(sent).rules.vips.clone_from(vips);
             }
         }
 
+        let host = host.map(Arc::new);
         let host = host.filter(|host| self.host.as_ref() != Some(host));
         let is_awaited = self
             .waiting
@@ -305,7 +306,7 @@ impl UpdateTracker {
         self.sent += 1;
         Some(KernelUpdate {
             generation: self.sent,
-            host: host.map(Box::new),
+            host,
             ..std::mem::take(&mut self.next)
         })
     }

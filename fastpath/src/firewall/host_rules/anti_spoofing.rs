@@ -150,9 +150,9 @@ pub(super) fn sets(spoof_checks: &BTreeMap<String, SpoofCheck>) -> BTreeMap<Stri
             continue;
         }
         let mac = check.mac.octets();
-        ports.push(Element::Interface(port.clone()));
+        ports.push(Element::Interface(port.into()));
         pinned.push(Element::Mac(mac));
-        macs.push(Element::InterfaceMac(port.clone(), mac));
+        macs.push(Element::InterfaceMac(port.into(), mac));
 
         // A port with the MAC address of a VXLAN device gets no IP address, so that its frames
         // never match the `shortcuts`.
@@ -163,9 +163,9 @@ pub(super) fn sets(spoof_checks: &BTreeMap<String, SpoofCheck>) -> BTreeMap<Stri
         for address in assigned.chain([check.mac.link_local().into()]) {
             match address {
                 IpAddr::V4(ipv4) => {
-                    addresses4.push(Element::InterfaceMacIpv4(port.clone(), mac, ipv4))
+                    addresses4.push(Element::InterfaceMacIpv4(port.into(), mac, ipv4))
                 }
-                IpAddr::V6(_) => addresses6.push(Element::InterfaceAddress(port.clone(), address)),
+                IpAddr::V6(_) => addresses6.push(Element::InterfaceAddress(port.into(), address)),
             }
         }
     }

@@ -45,7 +45,7 @@ const FOR_ANOTHER: &str = "unicast for another container";
 pub(super) fn sets(unchecked: &BTreeMap<String, MacAddr>) -> [(String, Set); 3] {
     let macs = unchecked
         .iter()
-        .map(|(port, mac)| Element::InterfaceMac(port.clone(), mac.octets()));
+        .map(|(port, mac)| Element::InterfaceMac(port.into(), mac.octets()));
     let taken_over = Set::dynamic(Key::InterfaceMac, TAKEN_OVER_TIMEOUT, Set::GROWING);
     let sets = [
         (UNCHECKED, Set::interfaces(unchecked.keys())),

@@ -16,7 +16,7 @@ fn alone() -> DesiredKernel {
         listen: None,
         trusted_subnets: Vec::new(),
         vni: Some(1),
-        local: DesiredHost {
+        local: Arc::new(DesiredHost {
             host: Host::default(),
             links: Desired::new(BridgeName::default(), mac, 1450),
             container_mtu: 1450,
@@ -24,7 +24,7 @@ fn alone() -> DesiredKernel {
             rules: HostRules::default(),
             enforcement: Arc::default(),
             policy_hash: None,
-        },
+        }),
         remotes: Remotes::new(BTreeMap::new(), mac),
         inherited: Fdb::default(),
         native: None,
@@ -38,10 +38,10 @@ fn an_inherited_neighbour_entry_ends_when_this_host_takes_its_address() {
     desired.inherited.neighbours = [taken, other]
         .map(|address| (address.into(), MacAddr::from_ip(address)))
         .into();
-    let mut host = desired.local.clone();
+    let mut host = DesiredHost::clone(&desired.local);
     host.rules.local_addresses.insert(taken);
     let mut changed = Changed::default();
-    desired.replace_host(host, &mut changed);
+    desired.replace_host(Arc::new(host), &mut changed);
     assert!(changed.entries);
     assert_eq!(
         desired
