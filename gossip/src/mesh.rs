@@ -694,6 +694,17 @@ impl Mesh {
         }
     }
 
+    /// Does the same for several entries of one kind.
+    pub fn set_each<F: RecordEntry>(
+        &mut self,
+        entries: impl IntoIterator<Item = (F::Id, Option<F>)>,
+        now: Instant,
+    ) {
+        if self.own.record.entries.set_each(entries) {
+            self.own.changed(now);
+        }
+    }
+
     /// Replaces all our record entries of one kind.
     pub fn set_all<F: RecordEntry>(
         &mut self,

@@ -164,13 +164,29 @@ impl RecordEntries {
     }
 
     /// Adds or replaces an entry; `None` removes it. Returns whether anything changed. A change
-    /// copies all entries, so use [`Self::set_all`] for many.
+    /// copies all entries, so use [`Self::set_each`] or [`Self::set_all`] for many.
     pub fn set<F: RecordEntry>(&mut self, id: &F::Id, entry: Option<&F>) -> bool {
-        let key = EntryKey::new::<F>(id);
-        let value = entry.map(encode);
-        let changed = self.value(key.kind, &key.id.0) != value.as_ref().map(|value| &value.0[..]);
+        self.change([(EntryKey::new::<F>(id), entry.map(encode))].into())
+    }
+
+    /// Does the same for several entries of one kind.
+    pub fn set_each<F: RecordEntry>(
+        &mut self,
+        entries: impl IntoIterator<Item = (F::Id, Option<F>)>,
+    ) -> bool {
+        let encoded = entries
+            .into_iter()
+            .map(|(id, entry)| (EntryKey::new::<F>(&id), entry.as_ref().map(encode)));
+        self.change(encoded.collect())
+    }
+
+    /// Applies a delta unless it changes nothing. Returns whether it has.
+    fn change(&mut self, changes: Changes) -> bool {
+        let changed = changes.iter().any(|(key, value)| {
+            self.value(key.kind, &key.id.0) != value.as_ref().map(|value| &value.0[..])
+        });
         if changed {
-            self.apply(&[(key, value)].into());
+            self.apply(&changes);
         }
         changed
     }

@@ -18,6 +18,7 @@ pub mod messages;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::{IpNet, Ipv4Net};
@@ -164,6 +165,18 @@ impl<T: Schema> Schema for Option<T> {
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
         wire.map(T::from_wire).transpose()
+    }
+}
+
+impl<T: Schema> Schema for Arc<T> {
+    type Wire = T::Wire;
+
+    fn to_wire(&self) -> Self::Wire {
+        T::to_wire(self)
+    }
+
+    fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
+        T::from_wire(wire).map(Self::new)
     }
 }
 

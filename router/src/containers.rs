@@ -29,6 +29,7 @@ pub mod mtu;
 pub(crate) mod names;
 pub(crate) mod neighbours;
 mod published;
+mod publishing;
 mod querier;
 pub mod receivers;
 mod recovery;
@@ -106,7 +107,10 @@ pub(crate) enum AttachReply {
 /// The containers of this host.
 pub(crate) struct Containers {
     settings: Arc<Settings>,
-    attachments: BTreeMap<LinkKey, Attachment>,
+    /// Our record's entries and the state file share them, so those need not copy each.
+    attachments: BTreeMap<LinkKey, Arc<Attachment>>,
+    /// What our record's entries were last made of.
+    in_record: publishing::Sources,
     host: HostState,
     mtu: mtu::ClusterMtu,
     /// The attach calls whose link the reconciler is still creating, each with its prepared reply.
@@ -144,7 +148,7 @@ impl Containers {
     /// because its saved state may belong to another range.
     pub(crate) fn new(
         settings: Arc<Settings>,
-        attachments: Vec<Attachment>,
+        attachments: Vec<Arc<Attachment>>,
         mut host: HostState,
         is_encrypted: bool,
         addresses: &mut Addresses,
@@ -171,6 +175,7 @@ impl Containers {
                 .into_iter()
                 .map(|attachment| (attachment.key.clone(), attachment))
                 .collect(),
+            in_record: publishing::Sources::new(),
             unconfirmed: host.listed.keys().copied().collect(),
             host,
             is_encrypted,
@@ -219,7 +224,12 @@ impl Containers {
 
     /// Returns all attachments, sorted by id and interface.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Attachment> {
-        self.attachments.values()
+        self.attachments.values().map(Arc::as_ref)
+    }
+
+    /// Returns the attachments for the state file.
+    pub(crate) fn saved(&self) -> Vec<Arc<Attachment>> {
+        self.attachments.values().cloned().collect()
     }
 
     /// Returns the attachments, except those whose port is down because of an address conflict.
@@ -345,9 +355,9 @@ impl Containers {
     /// Adds or replaces an attachment. A new gateway repeats the attach of every container, so a
     /// change of nothing but the default route must not have the whole host computed again.
     fn store(&mut self, new: Attachment) {
-        let Some(known) = self.attachments.get_mut(&new.key) else {
+        let Some(known) = self.attachments.get_mut(&new.key).map(Arc::make_mut) else {
             self.budget.reserve(&new);
-            self.attachments.insert(new.key.clone(), new);
+            self.attachments.insert(new.key.clone(), Arc::new(new));
             self.changes.any = true;
             return;
         };
@@ -422,7 +432,7 @@ impl Containers {
             return Err(error);
         }
 
-        attachment.is_connected = true;
+        Arc::make_mut(attachment).is_connected = true;
         tracing::info!(
             id = key.id,
             ifname = key.ifname,
@@ -717,7 +727,7 @@ impl Containers {
         }
         self.note_stopped(&attachment);
         if attachment.is_connected {
-            self.changes.ended.push(attachment);
+            self.changes.ended.push(Arc::unwrap_or_clone(attachment));
         }
         self.changes.any = true;
     }
@@ -749,6 +759,7 @@ impl Containers {
             {
                 continue;
             }
+            let attachment = Arc::make_mut(attachment);
             // An adopted container was found running after the state was lost, and may have
             // addresses that the kernel does not show. It stays undated, so that
             // `containers/recovery.rs` can still restore them.

@@ -927,7 +927,7 @@ impl Node {
         }
         if changes.any || changes.serving {
             self.peers.network.announce(containers.announced(), now);
-            names::publish(containers, &mut self.peers.network.mesh, now);
+            containers.publish(&mut self.peers.network.mesh, now);
         }
 
         if changes.any || changes.gateways || ipam.must_save {

@@ -13,6 +13,7 @@
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use weft_ipam::arbiter::{Lease, LeaseList, Lessee, Timestamp};
@@ -152,7 +153,10 @@ impl Containers {
             let addresses = attachment.addresses.iter().map(ipnet::Ipv4Net::addr);
             let has_yielded =
                 |address: &Ipv4Addr| listed.get(address).is_some_and(|lease| lease.has_yielded);
-            attachment.conflicts = addresses.filter(has_yielded).collect();
+            let conflicts = Vec::from_iter(addresses.filter(has_yielded));
+            if attachment.conflicts != conflicts {
+                Arc::make_mut(attachment).conflicts = conflicts;
+            }
         }
 
         let retired = self
@@ -239,6 +243,7 @@ impl Containers {
             };
             // The gateway is not stored, so this repeats the choice of `AttachRequest::link`.
             if self.host.address_in(*first).or(self.host.gateway()) == Some(address) {
+                let attachment = Arc::make_mut(attachment);
                 attachment.has_gateway = false;
                 attachment.has_lost_gateway = true;
             }

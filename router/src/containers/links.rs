@@ -3,6 +3,7 @@
 //! containers kept running.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Instant;
 
 use ipnet::Ipv4Net;
@@ -43,7 +44,7 @@ impl Containers {
     ) {
         let linked: BTreeSet<LinkKey> =
             found.links.iter().map(|link| (&link.port).into()).collect();
-        let settings = std::sync::Arc::clone(&self.settings);
+        let settings = Arc::clone(&self.settings);
         let is_gone = |attachment: &Attachment| {
             let has_veth = attachment
                 .key
@@ -122,11 +123,11 @@ impl Containers {
                 continue;
             }
             let link = in_kernel.get(&attachment.key);
-            if link.is_some_and(|link| attachment.is_connected || link.carrier) {
-                self.changes.any |= !attachment.is_connected;
-                attachment.is_connected = true;
-            } else {
+            if link.is_none_or(|link| !attachment.is_connected && !link.carrier) {
                 gone.insert(attachment.key.clone());
+            } else if !attachment.is_connected {
+                Arc::make_mut(attachment).is_connected = true;
+                self.changes.any = true;
             }
         }
         self.detach(|attachment| gone.contains(&attachment.key), addresses, now);
@@ -192,7 +193,7 @@ impl Containers {
         self.host
             .listed
             .insert(address, attachment.lease(has_yielded));
-        self.attachments.insert(key, attachment);
+        self.attachments.insert(key, Arc::new(attachment));
         self.changes.any = true;
     }
 }

@@ -1,8 +1,7 @@
-//! Validates the names and labels of the local containers, and publishes them. `index.rs` reads
-//! those of all hosts.
+//! Validates the names and labels of the local containers. `publishing.rs` puts them into our
+//! record, and `index.rs` reads those of all hosts.
 
 use std::collections::BTreeSet;
-use std::time::Instant;
 
 use weft_api::{
     ApiError, NAMES_LIMIT, Registration, alias_name, best_name_first, dns_name, full_name,
@@ -11,21 +10,12 @@ use weft_api::{
 use weft_fastpath::MacAddr;
 use weft_gossip::{Mesh, PeerName, RecordEntries};
 
-use super::Containers;
 use super::attachments::Attachment;
-use super::entries::{Container, Naming, Registered};
-
-/// The most host ports that a record lists, which take up to 100 kB. A host with more lists none.
-/// They are listed so that `recovery.rs` can restore them after a loss of state.
-const LISTED_PORTS: usize = 4096;
+use super::entries::{Container, Registered};
 
 /// The names of one container.
 pub(crate) type Names = BTreeSet<String>;
 
-/// The maximum size of one container's entry including its host ports, each of at most `PORT_SIZE`
-/// bytes. A record entry holds at most 64 KiB.
-const ENTRY_LIMIT: usize = 62 << 10;
-const PORT_SIZE: usize = 30;
 /// An upper bound on the bytes that encode the length of a string.
 const LENGTH_PREFIX: usize = 3;
 
@@ -108,59 +98,6 @@ pub(crate) fn published(mesh: &Mesh, peer: PeerName, mac: MacAddr) -> Vec<String
     let mut all = best_name_first(&names);
     all.extend(aliases.filter(|alias| !names.contains(alias)));
     all
-}
-
-/// Publishes the names, ids and labels of the local containers in our record.
-pub(crate) fn publish(containers: &mut Containers, mesh: &mut Mesh, now: Instant) {
-    containers.budget.allot(containers.attachments.values());
-    let fitting = Vec::from_iter(containers.iter().filter(|one| containers.budget.has(one)));
-    let lists_ports = fitting.iter().map(|one| one.ports().len()).sum::<usize>() <= LISTED_PORTS;
-    let described = fitting
-        .iter()
-        .map(|container| (container.mac, describe(container, lists_ports)));
-    mesh.set_all(described, now);
-
-    let registrations = fitting.iter().filter_map(|container| {
-        let cannot_serve = !containers.can_serve(container);
-        let entry = Registered::of(&container.registration, cannot_serve)?;
-        Some((container.mac, entry))
-    });
-    mesh.set_all(registrations, now);
-    // While names are missing, the peers must keep our earlier records, which may have them.
-    mesh.set_recovering(containers.lacks_names(), now);
-}
-
-fn describe(container: &Attachment, lists_ports: bool) -> Container {
-    // The labels of a Kubernetes pod reach other hosts through `weft-kube`, not by gossip.
-    let is_plain = container.pod_name().is_none();
-    let has_room = size(container) + container.ports().len() * PORT_SIZE <= ENTRY_LIMIT;
-    Container {
-        names: container.names.clone(),
-        id: is_plain.then(|| container.key.id.clone()),
-        labels: if is_plain {
-            container.labels.clone()
-        } else {
-            weft_api::ContainerLabels::new()
-        },
-        image_labels: container.image_labels.clone(),
-        naming: naming(container, lists_ports && has_room),
-    }
-}
-
-fn naming(container: &Attachment, lists_ports: bool) -> Option<Naming> {
-    if container.awaits_docker() {
-        return None;
-    }
-    let mut pod = container.pod.clone();
-    if !lists_ports && let Some(pod) = &mut pod {
-        pod.ports.clear();
-    }
-    Some(Naming {
-        at: container.named_at?,
-        addresses: container.addresses.clone(),
-        spoof_check: container.spoof_check,
-        pod,
-    })
 }
 
 /// Returns the size of a container's names and labels in the record, in bytes.

@@ -8,6 +8,7 @@
 //! time, and one that is older than the state changes nothing.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Instant;
 
 use weft_api::{ContainerLabels, selectable_labels};
@@ -72,6 +73,7 @@ impl Containers {
             else {
                 continue;
             };
+            let attachment = Arc::make_mut(attachment);
             if attachment.is_adopted() {
                 former.restore_link(attachment);
                 restored.push(attachment.key.clone());
@@ -101,7 +103,7 @@ impl Containers {
         };
         tracing::warn!(id = key.id, %error, "cannot publish a recovered pod's host ports");
         if let Some(attachment) = self.attachments.get_mut(key)
-            && let Some(pod) = &mut attachment.pod
+            && let Some(pod) = &mut Arc::make_mut(attachment).pod
         {
             pod.ports.clear();
         }

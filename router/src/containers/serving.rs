@@ -5,6 +5,7 @@
 //! It stays in DNS under the names that no ready container has.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use weft_api::{ApiError, Health, Registration};
 
@@ -62,7 +63,7 @@ impl Containers {
                 health = %registration.health,
                 "container registered"
             );
-            attachment.registration.clone_from(registration);
+            Arc::make_mut(attachment).registration = registration.clone();
             self.changes.any = true;
         }
         Ok(())

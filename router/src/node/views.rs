@@ -33,7 +33,7 @@ impl Node {
                 .allocator
                 .as_ref()
                 .map(Allocator::snapshot),
-            attachments: self.local.containers.iter().cloned().collect(),
+            attachments: self.local.containers.saved(),
             host: self.local.containers.host().clone(),
             cluster_entries: self.peers.network.mesh.cluster_entries().snapshot(),
             membership: self.peers.network.mesh.saved_membership(),
@@ -122,6 +122,9 @@ impl Node {
         let published = network.mesh.own_record().entries.get(&()).readable();
         if published != self.local.host_ports() {
             return Some("host ports");
+        }
+        if !containers.are_published(&network.mesh.own_record().entries) {
+            return Some("entries of the containers");
         }
         if sent.remotes != Remotes::new(network.remotes(), sent.local.links.mac) {
             return Some("peers");

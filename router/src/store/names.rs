@@ -1,5 +1,7 @@
 //! The format of the file with the DNS names of the containers that are gone.
 
+use std::sync::Arc;
+
 use weft_dns::{FormerName, Named};
 use weft_gossip::schema::Message as _;
 use weft_schema::state as wire;
@@ -32,7 +34,7 @@ pub(crate) fn decode(file: &[u8], state: State) -> Vec<FormerName> {
     };
     let saved = wire::FormerNames::decode(file).unwrap_or_default().names;
     let mut names = Vec::from_iter(saved.into_iter().map(from_wire));
-    for attachment in state.attachments {
+    for attachment in state.attachments.into_iter().map(Arc::unwrap_or_clone) {
         names.extend(FormerName::all_of(&Named {
             names: attachment.names.into_iter().collect(),
             registration: attachment.registration,

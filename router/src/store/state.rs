@@ -4,6 +4,7 @@
 //! converts it to a message, and `io.rs` writes the bytes.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use ipnet::Ipv4Net;
 use weft_api::Vips;
@@ -27,7 +28,7 @@ pub struct State {
     /// The IPAM ring and the local allocations.
     pub ipam: Option<weft_ipam::Snapshot>,
     /// The interfaces of the local containers.
-    pub attachments: Vec<Attachment>,
+    pub attachments: Vec<Arc<Attachment>>,
     /// The addresses and leases of the host itself.
     pub host: HostState,
     /// The cluster entries.

@@ -74,7 +74,7 @@ fn filled() -> State {
     State {
         launch,
         ipam: Some(snapshot()),
-        attachments: vec![attachment()],
+        attachments: vec![attachment().into()],
         host,
         cluster_entries: EntryBatch::lost(),
         membership: SavedMembership::default(),

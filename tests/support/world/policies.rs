@@ -204,7 +204,7 @@ impl World {
                 .map(|router| router.node.state());
             for attachment in state.into_iter().flat_map(|state| state.attachments) {
                 if attachment.names.is_empty() {
-                    let id = attachment.key.id;
+                    let id = attachment.key.id.clone();
                     let names = super::vips::names(number(&id));
                     let request = Request::SetNames {
                         id,

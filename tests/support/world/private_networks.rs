@@ -138,7 +138,7 @@ impl World {
             let router = self.hosts[host].router.as_ref();
             let state = router.map(|router| router.node.state());
             for attachment in state.into_iter().flat_map(|state| state.attachments) {
-                let id = attachment.key.id;
+                let id = attachment.key.id.clone();
                 let container = number(&id);
                 let member = self.private_networks.members.get(&container);
                 let Some(member) = member.filter(|_| self.policies.is_docker(container)) else {

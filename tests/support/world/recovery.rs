@@ -121,7 +121,7 @@ impl World {
             let alive = (0..self.containers.len()).filter(|at| self.containers[*at].is_alive);
             !alive.map(id).any(|id| id == entry.key.id)
         };
-        if let Some(entry) = state.attachments.iter().find(ended) {
+        if let Some(entry) = state.attachments.iter().map(|one| &**one).find(ended) {
             return Some(format!(
                 "{} has ended and is still attached to host{host}",
                 entry.key.id

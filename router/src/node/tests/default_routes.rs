@@ -28,7 +28,7 @@ fn repeated_attaches_share_one_write_and_leave_the_rest_of_the_host_alone() {
 fn a_container_that_is_detached_before_its_turn_is_not_attached_again() {
     let mut bench = Bench::new();
     bench.attached("gone");
-    let key = bench.node.state().attachments.remove(0).key;
+    let key = bench.node.state().attachments.remove(0).key.clone();
     assert!(bench.node.lacking_default_route(&key).is_some());
     bench.call(Request::Detach {
         id: Some("gone".into()),

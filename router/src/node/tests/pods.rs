@@ -156,7 +156,7 @@ fn after_a_range_change_old_and_new_pods_have_a_gateway_and_masquerade() {
     let saved = state.ipam.as_mut().unwrap();
     (saved.range, saved.leases) = ("10.99.0.0/24".parse().unwrap(), Vec::new());
     state.host.exposed = earlier("1");
-    state.attachments[0].addresses = earlier("2");
+    Arc::make_mut(&mut state.attachments[0]).addresses = earlier("2");
     let mut bench = Bench::with(state);
     assert_eq!(
         bench.wired(add("new")).gateway,

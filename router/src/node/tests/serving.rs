@@ -350,7 +350,7 @@ fn a_container_that_is_not_ready_is_no_backend_but_stays_in_dns_also_after_a_res
 #[test]
 fn a_local_port_whose_backend_cannot_see_its_clients_is_reported() {
     let mut state = published_with(true);
-    state.attachments[0].has_gateway = false;
+    Arc::make_mut(&mut state.attachments[0]).has_gateway = false;
     let mut bench = Bench::with(state);
     assert_eq!(backends_as_owner(&mut bench), Some(1));
     bench.assert_problem(Code::VipHidesClient);
