@@ -170,10 +170,14 @@ impl Latch {
             let prerouting = vec![arrived().mark_set(0).build()];
             pipeline::LATCH_UNMARK.add_to(table, prerouting);
         }
-        let otherwise = Rule::new("with another mark").iifgroup(GROUP);
-        let confirm = [arrived(), otherwise.iifname(bridge.as_str())].map(|one| one.jump(CONFIRM));
+        let mut confirm = vec![arrived().jump(CONFIRM)];
+        if self.netfilter.contains(&true) {
+            // Another program may have marked it, and may have cleared that mark since.
+            let rule = Rule::new("from the bridge").iifgroup(GROUP);
+            confirm.push(rule.iifname(bridge.as_str()).jump(CONFIRM));
+        }
         if self.covers_ports {
-            pipeline::LATCH_INPUT.add_to(table, confirm.to_vec());
+            pipeline::LATCH_INPUT.add_to(table, confirm.clone());
         }
 
         // A bridged frame has the mark already, unless another program has overwritten it.

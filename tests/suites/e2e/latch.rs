@@ -258,6 +258,27 @@ fn another_programs_mark_routes_a_packet_but_passes_no_flush() -> Result<()> {
 }
 
 #[test]
+fn a_host_hears_its_own_multicast_and_broadcast_on_the_bridge() -> Result<()> {
+    const GROUP: Ipv4Addr = Ipv4Addr::new(239, 1, 2, 3);
+    scenario(|fabric| {
+        let mut host = fabric.host("host1")?;
+        let _containers = launch(fabric, &mut host)?;
+        let own = host::first_address(&host.expect(&["expose"])?)?;
+        apply(fabric, &host, JAIL)?;
+        let server = server(host.netns())?;
+        server.join_multicast_v4(&GROUP, &own)?;
+        // The source address selects the interface.
+        let client = host.netns().run(|| bind_udp(own, 0))?;
+        client.set_broadcast(true)?;
+        for address in [GROUP, Ipv4Addr::BROADCAST] {
+            client.send_to(b"?", (address, PORT))?;
+            ensure!(hears(&server), "{address} does not return");
+        }
+        Ok(())
+    })
+}
+
+#[test]
 fn without_a_policy_a_flush_closes_only_the_way_through_the_host() -> Result<()> {
     scenario(|fabric| {
         let (mut hosts, lan) = site(fabric)?;

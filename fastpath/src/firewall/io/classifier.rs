@@ -22,6 +22,7 @@ const SKIP_IF_ANY_OF: u8 = 0x45;
 const EXIT: u8 = 0x95;
 
 /// Offsets in `struct __sk_buff`, and that of `family` in `struct bpf_sock`.
+const PACKET_TYPE: i16 = 4;
 const MARK: i16 = 8;
 const PRIORITY: i16 = 32;
 const SOCKET: i16 = 168;
@@ -32,6 +33,8 @@ const NO_MATCH: i32 = 0;
 /// Those of a filter without one: `TC_ACT_UNSPEC`, which runs the next filter, and `TC_ACT_SHOT`.
 const PASS: i32 = -1;
 const DROP: i32 = 2;
+/// The type of the copy by which the host hears its own multicast or broadcast (`PACKET_LOOPBACK`).
+const LOOPBACK: i32 = 5;
 
 /// Register 0 holds the result. Register 1 holds the frame, then its socket, and then the family.
 const RAW_FRAMES: [Instruction; 8] = [
@@ -45,12 +48,14 @@ const RAW_FRAMES: [Instruction; 8] = [
     Instruction::new(EXIT, 0, 0, 0, 0),
 ];
 
-/// Register 0 holds the result, and register 1 the frame. Register 2 holds its mark, and then its
-/// priority.
-const ARRIVING: [Instruction; 10] = [
+/// Register 0 holds the result, and register 1 the frame. Register 2 holds its mark, its type and
+/// its priority in turn.
+const ARRIVING: [Instruction; 12] = [
     Instruction::new(MOVE, 0, 0, 0, PASS),
     Instruction::new(LOAD_32, 2, 1, MARK, 0),
-    Instruction::new(SKIP_IF_EQUAL, 2, 0, 6, MARK_ARRIVED.cast_signed()),
+    Instruction::new(SKIP_IF_EQUAL, 2, 0, 8, MARK_ARRIVED.cast_signed()),
+    Instruction::new(LOAD_32, 2, 1, PACKET_TYPE, 0),
+    Instruction::new(SKIP_IF_EQUAL, 2, 0, 6, LOOPBACK),
     Instruction::new(LOAD_32, 2, 1, PRIORITY, 0),
     Instruction::new(SKIP_IF_ANY_OF, 2, 0, 2, PRIORITY_ARRIVED.cast_signed()),
     Instruction::new(MOVE, 0, 0, 0, DROP),
@@ -99,7 +104,7 @@ impl Classifiers {
         Program::Extended(self.raw_frames.as_fd())
     }
 
-    /// Drops the frames for this host that the [latch](crate::Latch) has not passed, and clears its
+    /// Drops the frames from the ports that the [latch](crate::Latch) has not passed, and clears its
     /// bit in the priority.
     pub(super) fn arriving(&'static self) -> Program {
         Program::Extended(self.arriving.as_fd())

@@ -48,8 +48,8 @@ Outside Kubernetes, `send_redirects` is turned off for the bridge and for `all`.
 |---|---|
 {marks}
 A frame for this host that has a mark already gets the bit `{PRIORITY_ARRIVED:#x}` in its priority \
-instead,
-which the bridge's tc filter clears.
+instead.
+The bridge's tc filter clears it, unless the router lacks `CAP_BPF`. Do not set it yourself.
 
 ## Conntrack
 
