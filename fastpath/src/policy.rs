@@ -343,7 +343,7 @@ impl Enforcement {
         // Nearly every change shows in a set, which is much cheaper to compare than all rules.
         let is_found = |(name, set): (&String, &Set)| {
             let known = found.and_then(|found| found.sets.get(name));
-            known.is_some_and(|known| known.elements == set.elements)
+            known.is_some_and(|known| set.is_dynamic() || known.elements == set.elements)
         };
         if packets.sets.iter().all(is_found) {
             let part = self.marks.add_to(packets, &self.bridge);

@@ -79,6 +79,11 @@ fn step(found: &mut [TableState; 2], wanted: &Enforcement) -> Vec<String> {
             lines.push(change.to_string());
             state.after(&change);
         }
+        // A dump leaves the elements of dynamic sets out.
+        let sets = state.table.iter_mut().flat_map(|one| one.sets.values_mut());
+        for set in sets.filter(|set| set.is_dynamic()) {
+            set.elements = Default::default();
+        }
         assert_eq!(plan(wanted, stage, state.table.as_ref()), []);
     }
     let is_version = |line: &mut String| {
