@@ -282,7 +282,7 @@ numbers! {
     MARK_JUDGED = 0x8000_0000, "One bit, beside any other mark: all rules have passed the frame";
 }
 
-/// The bit of a frame's priority that stands for [`MARK_ARRIVED`] if it has another mark.
+/// The bit in the priority of a marked frame for this host: it has passed the rules of the bridge.
 pub const PRIORITY_ARRIVED: u32 = 0x4000_0000;
 
 /// The bits that those marks can leave on a frame between two ports of the bridge.

@@ -215,7 +215,9 @@ fn another_programs_mark_routes_a_packet_but_passes_no_flush() -> Result<()> {
         chain early { type filter hook prerouting priority -150
             udp dport 5432-5433 meta mark set 1 meta priority set 0x10002
         }
-        chain input { type filter hook input priority 0; meta mark 1 meta priority != 0x10002 drop; }
+        chain input { type filter hook input priority 0
+            meta mark 1 meta priority != 0x10002 drop
+        }
     }\n";
     scenario(|fabric| {
         let (mut hosts, lan) = site(fabric)?;

@@ -104,8 +104,8 @@ impl Classifiers {
         Program::Extended(self.raw_frames.as_fd())
     }
 
-    /// Drops the frames from the ports that the [latch](crate::Latch) has not passed, and clears its
-    /// bit in the priority.
+    /// Drops the frames from the ports that the [latch](crate::Latch) has not passed, and clears
+    /// its bit in the priority.
     pub(super) fn arriving(&'static self) -> Program {
         Program::Extended(self.arriving.as_fd())
     }
