@@ -282,7 +282,7 @@ numbers! {
     MARK_JUDGED = 0x8000_0000, "One bit, beside any other mark: all rules have passed the frame";
 }
 
-/// The bit in the priority of a marked frame for this host: it has passed the rules of the bridge.
+/// The bit in `skb->priority` that replaces `MARK_ARRIVED` on a frame that already has a mark.
 pub const PRIORITY_ARRIVED: u32 = 0x4000_0000;
 
 /// The bits that those marks can leave on a frame between two ports of the bridge.

@@ -340,7 +340,7 @@ impl Enforcement {
     /// already.
     pub(crate) fn packets_part(&self, found: Option<&Table>) -> Option<Table> {
         let packets = self.packets.as_ref()?;
-        // Nearly every change shows in a set, which is much cheaper to compare than all rules.
+        // Fast path: if a static set differs, the part has changed and the full diff is not needed.
         let is_found = |(name, set): (&String, &Set)| {
             let known = found.and_then(|found| found.sets.get(name));
             known.is_some_and(|known| set.is_dynamic() || known.elements == set.elements)

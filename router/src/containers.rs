@@ -29,9 +29,9 @@ pub mod mtu;
 pub(crate) mod names;
 pub(crate) mod neighbours;
 mod published;
-mod publishing;
 mod querier;
 pub mod receivers;
+mod record;
 mod recovery;
 mod request;
 pub(crate) mod reservations;
@@ -107,10 +107,10 @@ pub(crate) enum AttachReply {
 /// The containers of this host.
 pub(crate) struct Containers {
     settings: Arc<Settings>,
-    /// Our record's entries and the state file share them, so those need not copy each.
+    /// Copy-on-write, so that snapshots for the record and the state file are cheap.
     attachments: BTreeMap<LinkKey, Arc<Attachment>>,
-    /// What our record's entries were last made of.
-    in_record: publishing::Sources,
+    /// The snapshot that was last published in our record.
+    in_record: record::Sources,
     host: HostState,
     mtu: mtu::ClusterMtu,
     /// The attach calls whose link the reconciler is still creating, each with its prepared reply.
@@ -175,7 +175,7 @@ impl Containers {
                 .into_iter()
                 .map(|attachment| (attachment.key.clone(), attachment))
                 .collect(),
-            in_record: publishing::Sources::new(),
+            in_record: record::Sources::new(),
             unconfirmed: host.listed.keys().copied().collect(),
             host,
             is_encrypted,

@@ -17,8 +17,8 @@ use crate::ip_version::IpVersion;
 use crate::nat::{NatMap, Translation};
 use crate::uapi::{NFT_SET_EVAL, NFT_SET_INTERVAL, NFT_SET_MAP, NFT_SET_TIMEOUT};
 
-/// The name of an interface or a chain in an [`Element`]. Each container has some twenty elements,
-/// so a copy of one allocates nothing.
+/// The name of an interface or a chain in an [`Element`]. Cloning it does not allocate, which
+/// matters because each container has dozens of elements.
 pub type Name = smol_str::SmolStr;
 
 /// Identifies a table by family and name.

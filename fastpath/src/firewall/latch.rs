@@ -17,9 +17,10 @@
 //! bridge's `input`, it is undone after the policies instead. That also catches a packet which a
 //! flush has overtaken on its way to them.
 //!
-//! **Another program's mark proves nothing.** With `br_netfilter`, a frame for the host may have
-//! one already. It gets a bit of its priority instead, which the filter demands and clears
-//! (`io/classifier.rs`). Classic BPF cannot read that, so without `CAP_BPF` any mark passes.
+//! **Foreign marks are not trusted.** With `br_netfilter`, another program may mark a frame before
+//! the bridge's `input` hook. Our rules then set a bit in `skb->priority`, which the eBPF filter
+//! checks and clears (`io/classifier.rs`). Classic BPF cannot read the priority, so without
+//! `CAP_BPF` the filter accepts any non-zero mark.
 //!
 //! **DNAT within the bridge,** as by kube-proxy, may leave by the bridge itself before any
 //! `postrouting`: `br_netfilter` sends it that way while it resolves the neighbour. So a frame to

@@ -1,4 +1,4 @@
-//! Validates the names and labels of the local containers. `publishing.rs` puts them into our
+//! Validates the names and labels of the local containers. `record.rs` puts them into our
 //! record, and `index.rs` reads those of all hosts.
 
 use std::collections::BTreeSet;

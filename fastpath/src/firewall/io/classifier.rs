@@ -27,13 +27,13 @@ const MARK: i16 = 8;
 const PRIORITY: i16 = 32;
 const SOCKET: i16 = 168;
 const FAMILY: i16 = 4;
-/// The verdicts of a filter with an action.
+/// Return codes of a classifier with an attached action.
 const MATCH: i32 = -1;
 const NO_MATCH: i32 = 0;
-/// Those of a filter without one: `TC_ACT_UNSPEC`, which runs the next filter, and `TC_ACT_SHOT`.
+/// Return codes in direct-action mode: `TC_ACT_UNSPEC` (run the next filter) and `TC_ACT_SHOT`.
 const PASS: i32 = -1;
 const DROP: i32 = 2;
-/// The type of the copy by which the host hears its own multicast or broadcast (`PACKET_LOOPBACK`).
+/// `PACKET_LOOPBACK`: a multicast or broadcast packet that this host has looped back to itself.
 const LOOPBACK: i32 = 5;
 
 /// Register 0 holds the result. Register 1 holds the frame, then its socket, and then the family.
@@ -65,7 +65,7 @@ const ARRIVING: [Instruction; 12] = [
     Instruction::new(EXIT, 0, 0, 0, 0),
 ];
 
-/// The programs that the kernel has loaded.
+/// File descriptors of the loaded eBPF programs.
 pub(super) struct Classifiers {
     raw_frames: OwnedFd,
     arriving: OwnedFd,

@@ -25,7 +25,7 @@ const PORT_SIZE: usize = 30;
 /// The containers that the record has room for.
 pub(super) type Sources = BTreeMap<MacAddr, Source>;
 
-/// All that a container's entries depend on. An unchanged attachment is compared by its address.
+/// The inputs of a container's entries. Comparing an unchanged attachment is a pointer comparison.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Source {
     attachment: Arc<Attachment>,
