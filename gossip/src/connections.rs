@@ -388,6 +388,15 @@ impl Connections {
         }
     }
 
+    /// Sends a message that no resync can repeat. It goes out on every session, also on slow ones,
+    /// because the peer may just have closed the one that is active here.
+    pub(crate) fn send_last(&mut self, message: &Message) {
+        let bytes = message.encode();
+        for connection in Vec::from_iter(self.links.keys().copied()) {
+            self.send_encoded(connection, &bytes);
+        }
+    }
+
     /// Sends a relayed message to the next peer on its path.
     pub(crate) fn forward(&mut self, mut relayed: Relayed) {
         relayed.at += 1;

@@ -8,7 +8,7 @@ use super::Mesh;
 use crate::directory::{Entry, MemberChange, Removal, Signed};
 use crate::membership::Ledger;
 use crate::peer::PeerName;
-use crate::wire::Gossip;
+use crate::wire::{Gossip, Message};
 use crate::{Output, Target};
 
 /// What is needed of a peer's record after its removal.
@@ -146,7 +146,10 @@ impl Mesh {
             let heir = heir.unwrap_or(self.me);
             let identity = &self.own.identity;
             if let Some(removal) = self.directory.remove(self.me, identity, &[], heir) {
-                self.pass_on(self.me, true, Gossip::Entries(vec![removal]), now);
+                let gossip = Gossip::Entries(vec![removal]);
+                self.reachability
+                    .relay_to_all(&self.directory, &gossip, &mut self.connections);
+                self.connections.send_last(&Message::Gossip(gossip));
             }
         }
         self.connections.close_all("this router left the mesh", now);

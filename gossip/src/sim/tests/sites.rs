@@ -217,3 +217,28 @@ fn whatever_the_order_of_events_two_sites_that_start_together_find_each_other() 
         assert!(took.is_some(), "seed {seed}");
     }
 }
+
+/// Both dial after a restart, so for a moment they have two sessions, and may use different ones.
+#[test]
+fn a_peer_learns_of_a_departure_at_any_moment_after_its_restart() {
+    for site in ["east", "west"] {
+        for (seed, leaver) in (0..200).zip([0, 1].into_iter().cycle()) {
+            let mut sim = sim(seed);
+            sim.set_latency(MILLISECOND..=20 * MILLISECOND);
+            sim.add(node("east", true, &[1]));
+            sim.add(node(site, true, &[0]));
+            sim.run_for(5 * SECOND);
+            let stayer = 1 - leaver;
+            sim.restart(stayer, true);
+            sim.run_for(20 * MILLISECOND);
+            sim.run_until(10 * SECOND, |sim| full(sim, &[0, 1]))
+                .expect("they meet again");
+            sim.run_for(u32::try_from(seed).unwrap() * MILLISECOND);
+
+            sim.act(leaver, |mesh, now| mesh.leave(None, now));
+            sim.run_for(SECOND);
+            let has_left = sim.mesh(stayer).has_left_by_itself(sim.name(leaver));
+            assert!(has_left, "seed {seed}, in {site}");
+        }
+    }
+}
