@@ -128,7 +128,7 @@ pub use native::{NativeRouting, Nic};
 pub use policy::io::InterfaceDiscovery;
 pub use policy::secondary::{BridgePort, GatewayBridge, SecondaryInterface, SecondaryInterfaces};
 pub use policy::{
-    Enforcement, Grant, HostNetworks, Marks, Member, Permits, PrivatePort, VIP_EXEMPTION,
+    Compiler, Enforcement, Fact, Grant, Marks, Member, Permits, PrivatePort, VIP_EXEMPTION,
 };
 pub use problem::{Component, Problems};
 pub use subnets::io::RouteKeeper;

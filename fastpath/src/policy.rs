@@ -6,6 +6,8 @@
 //! `bridge` table drops frames that the other cannot evaluate (see `frames`). A third part closes
 //! the port of every container that has no permit (see `permits` and `gateway`).
 //!
+//! The [`Compiler`] builds the rules once, and then changes only set elements for a container.
+//!
 //! A container is *isolated* if a network policy selects it. It gets its *permit* once its
 //! policies, if any, are in place. Docker's private networks use the same tables (see `networks`).
 //!
@@ -23,29 +25,32 @@
 //! the client's packet locally and resends it through the `output` hook, with the client's source
 //! address. The chain `output` evaluates those packets.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use ipnet::IpNet;
 use weft_nftables::field::{Field, TH_DPORT, TH_SPORT};
-use weft_nftables::{Chain, Element, IpVersion, Name, Rule, RuleBuilder, Set, Table, state};
-use weft_policy::{Direction, Policies};
+use weft_nftables::{Element, Elements, IpVersion, Rule, Table};
+use weft_policy::Direction;
 
-use crate::drops::with_counters;
 use crate::names::BridgeName;
-use crate::{pipeline, ruleset};
+use crate::pipeline::{self, Stage};
+use crate::ruleset;
+pub use compiler::Compiler;
+use elements::Placed;
+pub use facts::{Fact, Member, PrivatePort};
 pub use marks::Marks;
-use networks::Layout;
-pub use networks::{HostNetworks, PrivatePort};
+pub(crate) use packets::{isolated_addresses, private_addresses};
 pub use permits::{Grant, Permits};
-use secondary::BridgePort;
+pub(crate) use rules::Rules;
 
 mod aliases;
-mod backends;
 mod chains;
+mod compiler;
 mod conditions;
 pub(crate) mod denied;
+mod elements;
+mod facts;
 mod frames;
 pub(crate) mod gateway;
 mod hairpin;
@@ -55,50 +60,31 @@ pub(crate) mod io;
 mod marks;
 mod midstream;
 mod networks;
+mod packets;
 pub(crate) mod permits;
+mod rules;
 pub(crate) mod secondary;
+mod selectors;
 
 /// The name prefix of the policies that admit the hosts which forward a VIP's clients. It cannot
 /// collide with a user's policy, whose name has no spaces.
 pub const VIP_EXEMPTION: &str = "published port ";
 
 const EVALUATE: &str = "evaluate";
+/// The set of the Weft bridge, and of every other on which an isolated container has a port.
 const BRIDGES: &str = "bridges";
 
-/// A container whose policies this host enforces.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Member {
-    /// All addresses of the container, including its addresses on other bridges.
-    pub addresses: BTreeSet<IpAddr>,
-    /// The container's ports on other bridges of this host.
-    pub other_ports: Vec<BridgePort>,
-    /// The container's indices in `Policies::endpoints`, one per policy source (Kubernetes or
-    /// `weft policy apply`).
-    pub endpoints: Vec<u32>,
-}
-
-/// The desired policy enforcement. The default enforces nothing.
+/// The desired policy enforcement, from a [`Compiler`]. The default enforces nothing.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Enforcement {
     /// The `inet` table.
-    packets: Option<Table>,
+    packets: Option<Arc<Rules>>,
     /// The `bridge` table.
-    frames: Option<Table>,
-    /// The endpoints that each selector's address set stands for, so that `move_address` can update
-    /// the sets without compiling the policies again.
-    members: Arc<conditions::SetMembers>,
+    frames: Option<Arc<Rules>>,
     /// The host veths of the isolated containers.
-    isolated: BTreeSet<String>,
-    /// The ports, on any bridge, of those whose egress is isolated.
-    senders: BTreeSet<String>,
-    /// The host veths that need the rules: the isolated ones, and the ones on private networks.
-    restricted: BTreeSet<String>,
-    /// The sets of the private networks.
-    layout: Arc<Layout>,
-    bridge: BridgeName,
-    marks: Marks,
+    isolated: Elements,
     /// The permits; `None` if containers need none.
-    permits: Option<Permits>,
+    permits: Option<Arc<Permits>>,
     /// Whether the tables of the router's previous run stay in the kernel.
     is_inherited: bool,
     /// Whether its `bridge` table does.
@@ -107,29 +93,17 @@ pub struct Enforcement {
     is_protected: bool,
 }
 
-/// A container and its policy chains.
+/// A container that a policy selects.
 struct Isolated<'a> {
     /// The container's host veth, or `None` for a container on another host.
     port: Option<&'a str>,
     member: &'a Member,
-    /// The names of the container's ingress and egress chains. A direction without a chain allows
-    /// all connections.
-    chains: BTreeMap<Direction, Name>,
+    /// Whether it is isolated in each direction. Otherwise all connections are allowed.
+    ingress: bool,
+    egress: bool,
 }
 
-impl<'a> Isolated<'a> {
-    fn new(port: Option<&'a str>, member: &'a Member) -> Self {
-        Self {
-            port,
-            member,
-            chains: BTreeMap::new(),
-        }
-    }
-
-    fn is_enforced(&self, direction: Direction) -> bool {
-        self.chains.contains_key(&direction)
-    }
-
+impl Isolated<'_> {
     /// Returns the container's host veths on all bridges.
     fn ports(&self) -> impl Iterator<Item = &str> {
         self.member
@@ -141,104 +115,29 @@ impl<'a> Isolated<'a> {
 }
 
 impl Enforcement {
-    /// Builds the tables for the containers of this host, which `members` lists by host veth.
-    ///
-    /// `backends` are the VIP backends on other hosts. This host enforces their ingress policies on
-    /// the connections that it forwards to them, because SNAT hides the client address from the
-    /// backend's host.
-    pub fn new(
-        bridge: &BridgeName,
-        networks: &HostNetworks,
-        policies: &Policies,
-        members: &BTreeMap<String, Member>,
-        backends: &[Member],
-        marks: &Marks,
-    ) -> Self {
-        let mut chains = chains::Chains::new(policies);
-        let mut isolated: Vec<_> = members
-            .iter()
-            .map(|(port, one)| Isolated::new(Some(port), one))
-            .collect();
-        chains.assign(&mut isolated, Direction::Ingress);
-        chains.assign(&mut isolated, Direction::Egress);
-
-        let mut elsewhere: Vec<_> = backends
-            .iter()
-            .map(|one| Isolated::new(None, one))
-            .collect();
-        // A remote backend's egress policies are enforced by its own host.
-        chains.assign(&mut elsewhere, Direction::Ingress);
-        isolated.append(&mut elsewhere);
-        isolated.retain(|one| !one.chains.is_empty());
-        let layout = Layout::new(networks);
-        if isolated.is_empty() && !layout.has_frames() {
-            return Self::default();
-        }
-
-        let (mut chains, set_members) = chains.finish();
-        let lookups = Lookups {
-            has_networks: layout.has_packets(),
+    /// Whether `other` differs at most in the elements of its two tables, so that writing the
+    /// [`policy_parts`](crate::policy_parts) is enough.
+    pub fn differs_only_in_elements(&self, other: &Self) -> bool {
+        let rest = |all: &Self| Self {
+            packets: None,
+            frames: None,
+            ..all.clone()
         };
-        if lookups.has_networks {
-            layout.add_to_packets(&mut chains, networks);
-        }
-        let ranges = &networks.cluster.ranges;
-        let mut packets = (lookups.has_networks || !isolated.is_empty())
-            .then(|| packets_table(bridge, ranges, members, &isolated, lookups, chains));
-        let mut frames = frames::table(bridge, &isolated, networks, &layout);
-        layout.fill(&networks.cluster, packets.as_mut(), &mut frames);
-
-        let senders = isolated.iter();
-        let senders = senders.filter(|one| one.is_enforced(Direction::Egress));
-        let senders = senders
-            .flat_map(Isolated::ports)
-            .map(String::from)
-            .collect();
-        let ports = isolated.iter().filter_map(|one| one.port);
-        let isolated: BTreeSet<String> = ports.map(str::to_owned).collect();
-        let private = networks.private.keys();
-        Self {
-            packets,
-            frames: Some(frames),
-            members: Arc::new(set_members),
-            restricted: isolated.iter().chain(private).cloned().collect(),
-            isolated,
-            senders,
-            layout: Arc::new(layout),
-            bridge: bridge.clone(),
-            marks: marks.clone(),
-            ..Self::default()
-        }
+        self.has_skeleton_of(other)
+            && self.frame_set(frames::SENDERS) == other.frame_set(frames::SENDERS)
+            && self.frame_set(networks::PRIVATE) == other.frame_set(networks::PRIVATE)
+            && rest(self) == rest(other)
     }
 
-    /// Updates the sets for the address of a remote container, which now belongs to these
-    /// `endpoints` of the policies that [`Self::new`] got. Returns how many sets have changed. If
-    /// none has, `Arc::make_mut` is not called, so the tables are not cloned.
-    pub fn move_address(self: &mut Arc<Self>, address: IpAddr, endpoints: &[u32]) -> usize {
-        let element = Element::Address(address);
-        let mut changed = 0;
-        for (name, members) in Arc::clone(&self.members).iter() {
-            let belongs = endpoints.iter().any(|endpoint| members.contains(endpoint));
-            let is_outdated = self.packets.as_ref().is_some_and(|packets| {
-                let set = &packets.sets[name];
-                set.key == IpVersion::of(address).key()
-                    && set.elements.contains(&element) != belongs
-            });
-            if !is_outdated {
-                continue;
-            }
-            if let Some(packets) = &mut Arc::make_mut(self).packets
-                && let Some(set) = packets.sets.get_mut(name)
-            {
-                changed += 1;
-                if belongs {
-                    set.elements.insert(element.clone());
-                } else {
-                    set.elements.remove(&element);
-                }
-            }
-        }
-        changed
+    /// Whether both have their rules from the same [`Compiler::new`].
+    pub fn has_skeleton_of(&self, other: &Self) -> bool {
+        let stages = [pipeline::POLICY_FORWARD, pipeline::POLICY_FRAMES];
+        stages
+            .into_iter()
+            .all(|stage| match (self.rules(stage), other.rules(stage)) {
+                (Some(one), Some(other)) => one.has_skeleton_of(other),
+                (one, other) => one.is_none() && other.is_none(),
+            })
     }
 
     /// Whether both would write the same rules, sets and permits.
@@ -250,8 +149,15 @@ impl Enforcement {
 
     /// Closes every container port that `permits` does not list.
     #[must_use]
-    pub fn with_permits(self, permits: Option<Permits>) -> Self {
+    pub fn with_permits(self, permits: Option<Arc<Permits>>) -> Self {
         Self { permits, ..self }
+    }
+
+    /// Takes the permits and the protection of `other`.
+    #[must_use]
+    pub fn with_permits_of(self, other: &Self) -> Self {
+        self.with_permits(other.permits.clone())
+            .with_protection(other.is_protected)
     }
 
     /// Sets whether the [latch](crate::Latch) must cover the containers' ports.
@@ -267,8 +173,11 @@ impl Enforcement {
         self.is_protected
     }
 
-    pub(crate) fn senders(&self) -> &BTreeSet<String> {
-        &self.senders
+    /// Returns the ports, on any bridge, of the containers whose egress is isolated.
+    pub(crate) fn senders(&self) -> BTreeSet<String> {
+        let ports = self.frame_set(frames::SENDERS).into_iter();
+        let ports = ports.flat_map(Elements::iter);
+        ports.map(|port| port.to_string()).collect()
     }
 
     /// Returns a desired state that keeps the tables of the router's previous run. New containers
@@ -303,7 +212,7 @@ impl Enforcement {
     }
 
     /// Returns the permits; `None` if containers need none.
-    pub fn permits(&self) -> Option<&Permits> {
+    pub fn permits(&self) -> Option<&Arc<Permits>> {
         self.permits.as_ref()
     }
 
@@ -315,9 +224,7 @@ impl Enforcement {
     /// Returns the `inet` table to write, with a fresh conntrack mark for cached verdicts. `None`
     /// if there is nothing to enforce.
     pub fn packets_to_write(&self) -> Option<Table> {
-        let packets = self.packets.as_ref()?;
-        self.marks.renew();
-        Some(self.marks.add_to(packets, &self.bridge))
+        Some(self.packets.as_ref()?.whole(None))
     }
 
     /// Whether no rule evaluates packets. Ports without a permit may still be closed.
@@ -328,36 +235,22 @@ impl Enforcement {
     /// Whether policies isolate the container with this host veth. If so, attaching it requires the
     /// policy tables.
     pub fn isolates(&self, host_veth: &str) -> bool {
-        self.isolated.contains(host_veth)
+        self.isolated
+            .contains(&Element::Interface(host_veth.into()))
     }
 
     /// How many containers of this host are isolated.
     pub fn count(&self) -> usize {
-        self.isolated.len()
+        self.isolated.iter().count()
     }
 
-    /// Returns the `inet` part. It keeps its conntrack mark only if the table in the kernel has it
-    /// already.
-    pub(crate) fn packets_part(&self, found: Option<&Table>) -> Option<Table> {
-        let packets = self.packets.as_ref()?;
-        // Fast path: if a static set differs, the part has changed and the full diff is not needed.
-        let is_found = |(name, set): (&String, &Set)| {
-            let known = found.and_then(|found| found.sets.get(name));
-            known.is_some_and(|known| set.is_dynamic() || known.elements == set.elements)
-        };
-        if packets.sets.iter().all(is_found) {
-            let part = self.marks.add_to(packets, &self.bridge);
-            let parts = vec![(pipeline::POLICY_FORWARD, Some(part.clone()))];
-            if ruleset::plan(pipeline::PACKETS, parts, found).is_empty() {
-                return Some(part);
-            }
+    /// Returns the rules in the table of a stage.
+    pub(crate) fn rules(&self, stage: Stage) -> Option<&Arc<Rules>> {
+        if stage.table == pipeline::PACKETS {
+            self.packets.as_ref()
+        } else {
+            self.frames.as_ref()
         }
-        self.packets_to_write()
-    }
-
-    /// Returns the `bridge` part.
-    pub(crate) fn frames_part(&self) -> Option<Table> {
-        self.frames.clone()
     }
 
     /// Returns the part with the permits of ports, as far as `grant` allows.
@@ -369,93 +262,29 @@ impl Enforcement {
     ) -> Option<Table> {
         let wanted = self.permits.as_ref()?;
         let found = ruleset::part(found, pipeline::PERMITS_IN);
-        Some(permits::table(
-            wanted,
-            &self.restricted,
-            grant,
-            bridge,
-            found.as_ref(),
-        ))
+        let needs_rules = |port: &str| self.restricts(port);
+        let part = permits::table(wanted, needs_rules, grant, bridge, found.as_ref());
+        Some(part)
     }
 
     /// Returns the part with the permits on Docker's gateway bridge, as far as `grant` allows.
     pub(crate) fn gateway_part(&self, grant: Grant, found: Option<&Table>) -> Option<Table> {
         let wanted = self.permits.as_ref()?.gateway.as_ref()?;
         let found = ruleset::part(found, pipeline::GATEWAY_PERMITS_IN);
-        Some(gateway::part(
-            wanted,
-            &self.restricted,
-            grant,
-            found.as_ref(),
-        ))
+        let needs_rules = |port: &str| self.restricts(port);
+        Some(gateway::part(wanted, needs_rules, grant, found.as_ref()))
     }
-}
 
-/// Builds the `inet` table by adding the stages, maps and sets to `table`, which holds the
-/// per-container chains.
-fn packets_table(
-    bridge: &BridgeName,
-    ranges: &[IpNet],
-    members: &BTreeMap<String, Member>,
-    isolated: &[Isolated<'_>],
-    lookups: Lookups,
-    mut table: Table,
-) -> Table {
-    let mut forward = vec![
-        Rule::new("another network")
-            .iifname_not_in(BRIDGES)
-            .oifname_not_in(BRIDGES)
-            .accept(),
-    ];
-    forward.extend(aliases::add_to(&mut table, members));
-    forward.push(Rule::new("no cached verdict").jump(EVALUATE));
-    pipeline::POLICY_FORWARD.add_to(&mut table, forward);
-    table.add_set(BRIDGES, bridges(bridge, isolated));
+    /// Whether a host veth needs the rules: it is isolated, or on a private network.
+    fn restricts(&self, host_veth: &str) -> bool {
+        let port = Element::Interface(host_veth.into());
+        let private = self.frame_set(networks::PRIVATE);
+        self.isolated.contains(&port) || private.is_some_and(|all| all.contains(&port))
+    }
 
-    table.add_chain(EVALUATE, Chain::regular(evaluate()));
-    for sender in End::ALL {
-        let mut rules = lookups.rules(Direction::Egress, sender);
-        rules.extend(lookups.rules(Direction::Ingress, sender));
-        table.add_chain(sender.chain(), Chain::regular(rules));
+    fn frame_set(&self, name: &str) -> Option<&Elements> {
+        Some(&self.frames.as_ref()?.sets.get(name)?.elements)
     }
-    for kind in PacketKind::ALL {
-        for direction in Direction::ALL {
-            table.add_set(
-                kind.name(direction.as_str()),
-                map(isolated, direction, kind),
-            );
-            denied::add_to(&mut table, direction, kind);
-        }
-    }
-    for ip in IpVersion::ALL {
-        table.add_set(ip.name("itself"), itself(isolated, ip));
-    }
-    hairpin::add_to(&mut table);
-    icmp::add_to(&mut table, ranges, lookups);
-    midstream::add_to(&mut table, lookups);
-
-    let mut output = host::add_to(&mut table, isolated);
-    if isolated.iter().any(|one| one.port.is_none()) {
-        output.push(
-            Rule::new("to a VIP's backend on another host")
-                .ct_label(pipeline::FORWARDED)
-                .with(is_from_client)
-                .jump(&End::Client.chain()),
-        );
-    }
-    output.extend(ipvs_rules());
-    pipeline::POLICY_OUTPUT.add_to(&mut table, output);
-    with_counters(table)
-}
-
-/// Returns the rules of the chain `evaluate`, which dispatch on the kind of packet.
-fn evaluate() -> Vec<Rule> {
-    let mut rules = hairpin::dispatch_rules();
-    rules.extend(icmp::dispatch_rules());
-    rules.extend(midstream::dispatch_rules());
-    rules.push(Rule::new("reply").ct_reply().goto(&End::Server.chain()));
-    rules.push(Rule::new("to the server").goto(&End::Client.chain()));
-    rules
 }
 
 /// The verdict maps that lead from a container's address to its chains.
@@ -480,103 +309,6 @@ impl Lookups {
         }
         rules
     }
-}
-
-/// Builds the verdict map from container addresses to chains. If two containers share an address,
-/// the last one wins.
-fn map(isolated: &[Isolated<'_>], direction: Direction, kind: PacketKind) -> Set {
-    let mut names = BTreeMap::<_, Name>::new();
-    let mut chains = BTreeMap::new();
-    for one in isolated {
-        let Some(chain) = one.chains.get(&direction) else {
-            continue;
-        };
-        let name = names.entry(chain);
-        let name = name.or_insert_with(|| kind.name(chain).into());
-        for address in &one.member.addresses {
-            if IpVersion::of(*address) == kind.ip {
-                chains.insert(*address, name.clone());
-            }
-        }
-    }
-    let elements = chains
-        .into_iter()
-        .map(|(address, chain)| Element::Chain(address, chain));
-    Set::chains(kind.ip.key(), elements.collect())
-}
-
-/// Returns the keys of the `inet` table's ingress maps for policies.
-pub(crate) fn isolated_addresses(table: &Table) -> impl Iterator<Item = IpAddr> {
-    keys(table, Direction::Ingress.as_str().to_owned())
-}
-
-/// Returns the keys of its ingress maps for private networks.
-pub(crate) fn private_addresses(table: &Table) -> impl Iterator<Item = IpAddr> {
-    keys(table, networks::map(Direction::Ingress))
-}
-
-fn keys(table: &Table, map: String) -> impl Iterator<Item = IpAddr> {
-    let names = PacketKind::ALL.into_iter().map(move |kind| kind.name(&map));
-    let maps = names.filter_map(|name| table.sets.get(&name));
-    let elements = maps.flat_map(|map| map.elements.iter());
-    elements.filter_map(|element| {
-        let Element::Chain(address, _) = element else {
-            return None;
-        };
-        Some(address)
-    })
-}
-
-/// Returns a set of bridge names: the Weft bridge, and every other bridge on which an isolated
-/// container has a port.
-fn bridges(ours: &BridgeName, isolated: &[Isolated<'_>]) -> Set {
-    let others = isolated
-        .iter()
-        .flat_map(|one| &one.member.other_ports)
-        .map(|port| port.bridge.as_str());
-    Set::interfaces(others.chain([ours.as_str()]))
-}
-
-/// Builds a set with the pairs of addresses between which an isolated container reaches itself.
-/// Through DNAT, it may leave by one bridge and return by another.
-fn itself(isolated: &[Isolated<'_>], ip: IpVersion) -> Set {
-    let mut pairs = Vec::new();
-    for Isolated { member, .. } in isolated {
-        let others: BTreeSet<IpAddr> = member
-            .other_ports
-            .iter()
-            .flat_map(|port| &port.addresses)
-            .copied()
-            .collect();
-        pairs.extend(member.addresses.iter().map(|address| (*address, *address)));
-        for own in member.addresses.difference(&others) {
-            for other in &others {
-                pairs.extend([(*own, *other), (*other, *own)]);
-            }
-        }
-    }
-    let element = |pair| match (ip, pair) {
-        (IpVersion::V4, (IpAddr::V4(from), IpAddr::V4(to))) => Some(Element::Ipv4Pair(from, to)),
-        (IpVersion::V6, (IpAddr::V6(from), IpAddr::V6(to))) => Some(Element::Ipv6Pair(from, to)),
-        _ => None,
-    };
-    Set::new(ip.pair(), pairs.into_iter().filter_map(element).collect())
-}
-
-/// Returns the `output` chain's rules for packets that IPVS forwards. Replies need no rules there,
-/// because IPVS sends them through the `forward` hook.
-fn ipvs_rules() -> Vec<Rule> {
-    vec![
-        Rule::new("from this host").fib_saddr_local().accept(),
-        Rule::new("forwarded by IPVS")
-            .with(is_from_client)
-            .jump(&End::Client.chain()),
-    ]
-}
-
-/// Matches the packets that the client of a connection sends, but no ICMP errors about it.
-fn is_from_client(rule: RuleBuilder) -> RuleBuilder {
-    rule.ct_state(state::NEW | state::ESTABLISHED).ct_original()
 }
 
 /// The IP version of a packet, and whether the client or the server sent it. These determine the
@@ -610,6 +342,19 @@ impl PacketKind {
     /// Returns the name of a chain or map for this kind of packet, such as `ingress-4-to`.
     fn name(self, stem: &str) -> String {
         format!("{}-{}", self.ip.name(stem), self.sender.word())
+    }
+
+    /// Adds the elements by which a verdict map jumps from these addresses to a chain. Both names
+    /// lack the suffix for the kind of packet.
+    fn place_jumps(map: &str, chain: &str, addresses: &BTreeSet<IpAddr>, placed: &mut Placed) {
+        for &address in addresses {
+            for sender in End::ALL {
+                let ip = IpVersion::of(address);
+                let kind = Self { ip, sender };
+                let jump = Element::Chain(address, kind.name(chain).into());
+                placed.packets(kind.name(map), jump);
+            }
+        }
     }
 
     /// Returns the field with the client's or the server's address in a packet of this kind.

@@ -26,10 +26,12 @@ use crate::pipeline::{BaseChain, CONDITIONAL, MARK_JUDGED, OwnTable, Stage};
 const CALL: &str = "stage ";
 
 /// Returns the changes that give the table in the kernel these parts. Each is named by any of its
-/// stages, and `None` removes it.
+/// stages, and `None` removes it. `patch` has single chains and sets of another part, which has
+/// passed [`layer`] and whose rest stays.
 pub(crate) fn plan(
     table: OwnTable,
     parts: Vec<(Stage, Option<Table>)>,
+    patch: Table,
     found: Option<&Table>,
 ) -> Vec<TableChange> {
     let given = BTreeSet::from_iter(parts.iter().map(|(stage, _)| stage.prefix()));
@@ -57,13 +59,15 @@ pub(crate) fn plan(
     let is_planned = |name: &str, is_base| is_base || given.contains(owner(&prefixes, name));
     let actual = found.map(|found| match prefixes.is_subset(&given) {
         true => Cow::Borrowed(found),
-        false => Cow::Owned(select(found, is_planned)),
+        false => Cow::Owned(with_counterparts(select(found, is_planned), &patch, found)),
     });
+    merge(&mut desired, patch);
     let summary = "the table is missing";
     let mut changes = Table::plan_parts(Some(&desired), actual.as_deref(), table.what, summary);
     if let ([TableChange::Replace { table, .. }], Some(found)) = (&mut changes[..], found) {
         let kept = select(found, |name, is_base| !is_planned(name, is_base));
         merge(table, kept);
+        merge(table, desired);
     }
     changes
 }
@@ -170,7 +174,7 @@ fn base_chain(base: &BaseChain, calls: Vec<Rule>) -> Chain {
 }
 
 /// Gives a part the form in which it shares a table.
-fn layer(stage: Stage, mut part: Table) -> Table {
+pub(crate) fn layer(stage: Stage, mut part: Table) -> Table {
     let prefix = stage.prefix();
     let precedes_another = |base: &BaseChain| {
         let mut earlier = base.stages.iter().rev().skip(1);
@@ -237,6 +241,19 @@ fn select(table: &Table, chosen: impl Fn(&str, bool) -> bool) -> Table {
         }
     }
     selected
+}
+
+/// Adds the chains and sets of `found` that have the same names as those of `patch`.
+fn with_counterparts(mut table: Table, patch: &Table, found: &Table) -> Table {
+    for name in patch.chains.keys() {
+        let chain = found.chains.get(name).cloned();
+        table.chains.extend(chain.map(|one| (name.clone(), one)));
+    }
+    for name in patch.sets.keys() {
+        let set = found.sets.get(name).cloned();
+        table.sets.extend(set.map(|one| (name.clone(), one)));
+    }
+    table
 }
 
 fn merge(table: &mut Table, mut other: Table) {

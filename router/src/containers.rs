@@ -38,6 +38,7 @@ pub(crate) mod reservations;
 pub(crate) mod schema;
 mod serving;
 mod siblings;
+pub(crate) mod snapshot;
 mod snat;
 mod stopped;
 
@@ -49,11 +50,11 @@ use std::time::{Duration, Instant};
 
 use ipnet::{IpNet, Ipv4Net};
 use weft_api::{ApiError, ContainerLabels, Installation, Response};
-use weft_fastpath::nat::{Nat, NatTarget};
+use weft_fastpath::nat::Nat;
 use weft_fastpath::vip::DesiredVips;
 use weft_fastpath::{
     ContainerLink, Desired, HostRules, LeakFilter, LocalPorts, MacAddr, Masquerade, PortId,
-    SecondaryInterfaces, Sleeve, SpoofCheck, SubnetRoutes,
+    SecondaryInterfaces, Sleeve, SubnetRoutes,
 };
 use weft_ipam::arbiter::Lease;
 
@@ -443,22 +444,14 @@ impl Containers {
         Ok(AttachReply::New(key, answer))
     }
 
-    /// Returns the desired bridge with its ports and addresses.
+    /// Returns the desired bridge with its addresses, but without containers.
     pub(crate) fn desired_links(&self) -> Desired {
         let kernel = &self.settings.kernel;
         let mut addresses = self.settings.with_ipv6(&self.host.exposed);
         if kernel.dns {
             addresses.push(NAME_SERVER.into());
         }
-        // Only a spoof check ties a container's addresses to its MAC address.
-        let pinned = self.connected().filter(|attachment| attachment.spoof_check);
-        let neighbours = pinned.flat_map(|attachment| {
-            let addresses = self.all_addresses(attachment);
-            addresses.into_iter().map(|ip| (ip, attachment.mac))
-        });
-
         Desired {
-            neighbours: neighbours.collect(),
             addresses: addresses.into_iter().collect(),
             ranges: self
                 .settings
@@ -468,10 +461,6 @@ impl Containers {
             sleeve: kernel.sleeve.then_some(Sleeve {
                 offloads: kernel.offloads,
             }),
-            ports: self
-                .iter()
-                .filter_map(|a| Some((a.key.port()?, self.port_of(a))))
-                .collect(),
             ..Desired::new(
                 kernel.bridge.clone(),
                 self.settings.bridge_mac(),
@@ -480,7 +469,8 @@ impl Containers {
         }
     }
 
-    /// Returns the firewall rules for this host. `others` are the containers' non-Weft interfaces.
+    /// Returns the firewall rules for this host, without the entries of each container. `others`
+    /// are the containers' non-Weft interfaces.
     pub(crate) fn firewall(
         &self,
         others: &SecondaryInterfaces,
@@ -490,43 +480,23 @@ impl Containers {
         vxlan_interfaces: Option<BTreeSet<String>>,
     ) -> HostRules {
         let settings = &self.settings;
-        let spoof_checks = self
-            .iter()
-            .filter(|attachment| attachment.spoof_check)
-            .filter_map(|attachment| {
-                let spoof_check = SpoofCheck {
-                    mac: attachment.mac,
-                    addresses: self.all_addresses(attachment),
-                };
-                Some((attachment.key.host_veth(settings)?, spoof_check))
-            });
-        let unchecked = self.iter().filter(|attachment| !attachment.spoof_check);
-        let addresses = self
-            .connected()
-            .filter(|one| one.spoof_check)
-            .flat_map(|one| &one.addresses);
-        let exposed = &self.host.exposed;
-        let name_server = settings.kernel.dns.then_some(&NAME_SERVER);
         let local_ports = LocalPorts {
-            name_server: name_server.map(Ipv4Net::addr),
+            name_server: settings.kernel.dns.then_some(NAME_SERVER.addr()),
             limits: settings.kernel.limits,
             mtu: self.bridge_mtu(),
         };
         let (masquerade, masquerade6) = self.masquerades(!subnets.routes.is_empty(), others);
 
         HostRules {
-            chained: self
-                .iter()
-                .filter(|one| one.is_of_cni())
-                .filter_map(|one| one.key.host_veth(settings))
-                .collect(),
             other_ingress: others.ingress.clone(),
             other_addresses: others.addresses(),
-            gateway_checks: self.gateway_checks(others),
             gateway_bridge: others.gateway_bridge.clone(),
             masquerade,
             masquerade6,
-            nat: self.nat(),
+            nat: Nat {
+                reserved: settings.kernel.reserved.clone(),
+                ..Nat::default()
+            },
             is_hidden: self.is_hidden(),
             has_kube_proxy: matches!(settings.host.installation, Installation::DaemonSet { .. }),
             subnets,
@@ -534,51 +504,17 @@ impl Containers {
             vxlan_interfaces,
             vips,
             local_ports: Some(local_ports),
-            spoof_checks: spoof_checks.collect(),
-            unchecked: unchecked
-                .filter_map(|a| Some((a.key.host_veth(settings)?, a.mac)))
-                .collect(),
-            local_addresses: addresses
-                .chain(exposed)
-                .chain(name_server)
-                .map(Ipv4Net::addr)
-                .collect(),
             forward: true,
             forward6: settings.ipv6.is_some(),
+            ..HostRules::default()
         }
     }
 
-    /// Returns the spoof checks on Docker's gateway bridge. A container with several networks has
-    /// one port there, for the addresses of all its attachments.
-    fn gateway_checks(&self, others: &SecondaryInterfaces) -> BTreeMap<String, SpoofCheck> {
-        let mut checks = BTreeMap::<String, SpoofCheck>::new();
-        for (port, check) in self
-            .iter()
-            .filter_map(|one| self.gateway_check(one, others))
-        {
-            checks
-                .entry(port)
-                .and_modify(|known| known.addresses.extend(&check.addresses))
-                .or_insert(check);
-        }
-        checks
-    }
-
-    /// Returns a container's port on Docker's gateway bridge, with its spoof check. Replies to the
-    /// clients of a VIP follow the default route, so they leave there with the container's Weft
-    /// address.
-    pub(crate) fn gateway_check(
-        &self,
-        attachment: &Attachment,
-        others: &SecondaryInterfaces,
-    ) -> Option<(String, SpoofCheck)> {
-        // Usually no container has another interface, and the veth's name need not be computed.
-        if others.containers.is_empty() {
-            return None;
-        }
-        let (port, mac) = others.gateway_port(&attachment.key.host_veth(&self.settings)?)?;
-        let addresses = &port.addresses | &self.all_addresses(attachment);
-        Some((port.host_veth.clone(), SpoofCheck { mac, addresses }))
+    /// Returns the IPv4 addresses at which containers reach the host itself.
+    pub(crate) fn own_addresses(&self) -> BTreeSet<Ipv4Addr> {
+        let name_server = self.settings.kernel.dns.then_some(&NAME_SERVER);
+        let all = self.host.exposed.iter().chain(name_server);
+        all.map(Ipv4Net::addr).collect()
     }
 
     /// Whether containers get no external access through this host. Any pod rules that out: one
@@ -654,35 +590,22 @@ impl Containers {
             .connected()
             .filter(|attachment| attachment.pod.is_some())
             .flat_map(|pod| &pod.addresses)
+            .filter(|net| {
+                self.settings
+                    .range
+                    .is_none_or(|own| !own.contains(&net.addr()))
+            })
             .filter(|net| self.host.address_in(**net).is_some())
             .flat_map(|net| self.settings.with_ipv6(&[*net]))
             .filter(|net| net.addr().is_ipv4() == range.addr().is_ipv4())
             .filter(|net| !range.contains(&net.addr()));
-        let here = self
-            .connected()
-            .flat_map(|attachment| self.all_addresses(attachment));
         Masquerade {
             range,
             earlier: earlier.map(|net| net.trunc()).collect(),
             outward: self.host.outward,
             has_subnet_routes,
-            here: here.filter(|address| range.contains(address)).collect(),
+            here: BTreeSet::new(),
             plain_bridges: others.plain_bridges.clone(),
-        }
-    }
-
-    fn nat(&self) -> Nat {
-        let containers = self.connected().filter_map(|attachment| {
-            let ports = attachment.ports().to_vec();
-            let target = NatTarget {
-                addresses: self.all_addresses(attachment),
-                ports,
-            };
-            Some((attachment.key.host_veth(&self.settings)?, target))
-        });
-        Nat {
-            reserved: self.settings.kernel.reserved.clone(),
-            containers: containers.collect(),
         }
     }
 

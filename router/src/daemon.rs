@@ -856,7 +856,7 @@ impl Parts {
             listen: config.listen,
             trusted_subnets: config.trusted_subnets.clone(),
             vni: config.fastpath.then_some(config.vni.get()),
-            local: local.into(),
+            local,
             // Entries of the previous run that no known record explains. They stay until gossip has
             // caught up.
             inherited: found.without(remotes.entries()),

@@ -553,6 +553,7 @@ impl Node {
         if result.is_err() {
             self.observed.kernel_failure("attach");
         }
+        self.local.repeat_disconnected(&mut self.updates);
         let containers = &mut self.local.containers;
         match containers.handle_attached(call, result, &mut self.peers.addresses, now) {
             Ok(AttachReply::New(key, answer)) => {
@@ -619,8 +620,9 @@ impl Node {
     /// interfaces have rules.
     pub(crate) fn handle_other_interfaces(&mut self, others: &SecondaryInterfaces) {
         if self.local.others != *others {
-            self.local.others.clone_from(others);
-            self.local.policies.containers_changed();
+            let before = std::mem::replace(&mut self.local.others, others.clone());
+            self.local.policies.interfaces_changed(&before, others);
+            self.updates.compare_host();
             self.updates.postpone_policies();
             self.local.dns_clients.containers_changed();
             self.local.vips.host_changed();
@@ -895,7 +897,6 @@ impl Node {
     fn propagate_local_changes(&mut self, now: Instant) {
         let LocalHost {
             containers,
-            policies,
             vips,
             routes,
             ..
@@ -918,7 +919,6 @@ impl Node {
         }
         if changes.any {
             self.updates.compare_host();
-            policies.containers_changed();
             routes.inputs_changed();
         }
         if changes.any || changes.serving || changes.gateways {
@@ -969,7 +969,10 @@ impl Node {
     fn send_update(&mut self) {
         self.local
             .update_rules(&self.peers.network, &mut self.updates);
-        let host = self.updates.needs_host().then(|| self.desired_host());
+        let host = self
+            .updates
+            .needs_host()
+            .then(|| self.local.skeleton(&self.peers.network));
         if let Some(update) = self.updates.finish_next(host) {
             self.outputs.push_back(Output::KernelUpdate(update));
         }

@@ -8,10 +8,9 @@
 //!
 //! *Applied* policies are those of `weft policy apply`, as opposed to those of Kubernetes.
 //!
-//! The rules depend on the policies, the local containers and the identities of all other
-//! containers. A change of one of these sets a flag, and `PolicyEngine::update` recomputes them
-//! once, before the next kernel update. Any other change on another host only moves an address into
-//! sets or out of them (`PolicyEngine::move_addresses`).
+//! The rules depend on the policies, and on the kinds of containers that exist. A change of these
+//! sets a flag, and `PolicyEngine::update` compiles them once, before the next kernel update. A
+//! further container, on this host or on another, only changes set elements (`compilation`).
 //!
 //! A router enforces the last policies that it had, however stale; `lagging` names the hosts that
 //! are behind. It fails closed only where it lacks the policies or a container's identity: a
@@ -21,11 +20,13 @@
 //! among the resolved policies, so they count towards no limit of those.
 //!
 //! Containers that no policy can tell apart share an *identity*. An *endpoint* here is what a
-//! policy selects, such as a local container or an identity, given as an index into
+//! policy selects, such as an identity or a local pod, given as an index into
 //! `Policies::endpoints`. A *backend* is a container on another host to which this host forwards
 //! the clients of a VIP (`exemptions`).
 
+mod admitted;
 mod applied;
+mod compilation;
 mod denials;
 mod dns_clients;
 mod docker;
@@ -40,8 +41,8 @@ pub(crate) mod networks;
 mod nodes;
 mod others;
 mod permits;
+mod population;
 mod reference;
-mod remote;
 mod report;
 mod resolved;
 
@@ -52,20 +53,19 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use ipnet::IpNet;
-use weft_api::{ApiError, ContainerLabels, PodName, PolicyUpdate};
-use weft_fastpath::{
-    BridgeName, Enforcement, HostNetworks, Marks, Member, Permits, SecondaryInterfaces,
-};
+use weft_api::{ApiError, PodName, PolicyUpdate};
+use weft_fastpath::{BridgeName, Enforcement, Marks, SecondaryInterfaces};
 use weft_gossip::{CatchUp, ClusterEntries, Mesh, PeerName};
-use weft_ipam::arbiter::Timestamp;
-use weft_policy::{Direction, Membership, Node, PodIndex, Policies, fit_into_kernel};
+use weft_policy::{Direction, Node, PodIndex, Policies};
 
 use crate::config::Settings;
-use crate::containers::Containers;
-use crate::containers::attachments::Attachment;
-use crate::containers::index::{Difference, Listed, NameIndex};
+use crate::containers::attachments::LinkKey;
+use crate::containers::index::{Difference, NameIndex};
+use crate::containers::snapshot::{Change, LocalContainer, Snapshot};
 use crate::peers::network::Network;
+use admitted::Admitted;
 use applied::{AppliedPolicies, Fallbacks};
+use compilation::{Changes, Compilation, Context};
 pub(crate) use denials::Denials;
 pub(crate) use dns_clients::DnsClients;
 use entries::{AppliedPolicy, PolicyHash, PolicyState};
@@ -75,9 +75,9 @@ use kubernetes::Kubernetes;
 pub(crate) use lagging::Lagging;
 use networks::NetworkTracker;
 pub(crate) use permits::Wait;
-use permits::{Admission, Endpoints, Identification};
+use permits::{Admission, Demand, Endpoints};
 pub(crate) use resolved::Outcome;
-use resolved::{Closed, Resolved};
+use resolved::Resolved;
 
 /// After this many changes of addresses and of set elements, the rules are recomputed, which checks
 /// their size limits.
@@ -98,8 +98,11 @@ pub(crate) struct PolicyEngine {
     networks: NetworkTracker,
     /// Whether this run has seen a private network, in the cluster or in the previous run's rules.
     had_network: bool,
-    /// Whether a local container may have joined a private network since the last update.
-    may_have_joined: bool,
+    /// The local containers that have changed, until the rules follow; `None` while nothing about
+    /// this host has.
+    changed_local: Option<BTreeMap<LinkKey, Option<Arc<LocalContainer>>>>,
+    /// The addresses on other bridges that more than one port claims.
+    disputed: BTreeSet<IpAddr>,
     /// The addresses that have become or ceased to be backends, until the rules follow.
     changed_backends: BTreeSet<IpAddr>,
     /// Whether the kernel has the rules for the saved policies, and gossip has yet to deliver the
@@ -110,16 +113,14 @@ pub(crate) struct PolicyEngine {
     inherited: BTreeSet<IpAddr>,
     /// The entry in our record.
     published: PolicyState,
-    /// Whether something has changed since the last [`Self::update`].
+    /// Whether the rules must be compiled again.
     changed: bool,
-    /// How many addresses and set elements have changed since then.
+    /// How many addresses and set elements have changed since they last were.
     moves: usize,
     /// Counts the changes that can affect what a local container may connect to.
     egress_version: u64,
-    /// The results of the last [`Self::update`]: the resolved policies, and the rules for the
-    /// kernel.
-    resolved: Resolved,
-    enforcement: Arc<Enforcement>,
+    /// The result of the last [`Self::update`].
+    compiled: Compilation,
     /// The conntrack marks that identify allowed connections.
     marks: Marks,
     /// The cached encoding of the Kubernetes policies for the state file.
@@ -158,7 +159,7 @@ pub struct PolicyStart {
 /// All containers that policies can select.
 pub(crate) struct Workloads<'a> {
     /// The connected containers of this host.
-    here: Vec<LocalContainer<'a>>,
+    here: Vec<&'a Arc<LocalContainer>>,
     /// The containers on all hosts, except Kubernetes pods, which `weft-kube` reports with the
     /// policies.
     names: &'a NameIndex,
@@ -172,37 +173,14 @@ pub(crate) struct Workloads<'a> {
 
 impl<'a> Workloads<'a> {
     pub(crate) fn new(
-        containers: &'a Containers,
+        containers: &'a Snapshot,
         names: &'a NameIndex,
         others: &'a SecondaryInterfaces,
         settings: &Settings,
     ) -> Self {
-        let local = |attachment: &'a Attachment| LocalContainer {
-            id: &attachment.key.id,
-            names: &attachment.names,
-            further_names: containers.sibling_names(attachment).further,
-            labels: &attachment.labels,
-            image_labels: &attachment.image_labels,
-            membership: networks::membership(&attachment.registration),
-            pod: attachment.pod_name(),
-            host_veth: attachment.key.host_veth(settings),
-            addresses: containers.all_addresses(attachment),
-            link_local: attachment.mac.link_local().into(),
-            since: attachment.since,
-            is_docker: attachment.is_docker(),
-            identity: if attachment.is_adopted() {
-                Identification::Lost {
-                    has_all_addresses: attachment.spoof_check,
-                }
-            } else if attachment.awaits_docker() {
-                Identification::Pending
-            } else {
-                Identification::Final
-            },
-        };
         Self {
-            has_docker: containers.iter().any(Attachment::is_docker),
-            here: containers.connected().map(local).collect(),
+            has_docker: containers.iter().any(|one| one.attachment.is_docker()),
+            here: containers.iter().filter(|one| one.is_connected()).collect(),
             names,
             others,
             ranges: settings
@@ -223,30 +201,6 @@ impl<'a> Workloads<'a> {
             && !self.ranges.is_empty()
             && !self.ranges.iter().any(|range| range.contains(&address))
     }
-}
-
-/// A container of this host.
-#[derive(Debug)]
-struct LocalContainer<'a> {
-    id: &'a str,
-    names: &'a BTreeSet<String>,
-    /// The names that it has only on its other networks.
-    further_names: Box<[String]>,
-    labels: &'a ContainerLabels,
-    /// The keys of those that come from its image.
-    image_labels: &'a BTreeSet<String>,
-    membership: Option<Arc<Membership>>,
-    /// The container's Kubernetes pod name, if it is a pod.
-    pod: Option<&'a PodName>,
-    /// The name of the container's host veth.
-    host_veth: Option<String>,
-    addresses: BTreeSet<IpAddr>,
-    /// The container's autoconfigured IPv6 link-local address.
-    link_local: IpAddr,
-    identity: Identification,
-    is_docker: bool,
-    /// When the container was attached.
-    since: Timestamp,
 }
 
 impl PolicyEngine {
@@ -420,6 +374,7 @@ impl PolicyEngine {
 
     /// Makes new pods wait for a confirmation from `weft-kube`.
     pub(crate) fn wait_for_confirmation(&mut self) {
+        self.changed = true;
         self.kubernetes.confirmed = Some(BTreeSet::new());
     }
 
@@ -430,7 +385,7 @@ impl PolicyEngine {
 
     /// Returns all policies, with the addresses of all containers.
     pub(crate) fn resolved(&self) -> &Resolved {
-        &self.resolved
+        &self.compiled.resolved
     }
 
     /// Returns the policies from `weft policy apply`.
@@ -438,22 +393,47 @@ impl PolicyEngine {
         &self.applied
     }
 
-    /// Notes that local containers, their interfaces or their resolvers have changed.
-    pub(crate) fn containers_changed(&mut self) {
-        self.changed |= self.had_policy || self.exemptions.has_egress || self.had_network;
-        self.may_have_joined = true;
-    }
+    /// Follows a change of the containers on this host.
+    pub(crate) fn local_containers_changed(&mut self, changes: &[Change]) {
+        let is_connected = |one: &&Arc<LocalContainer>| one.is_connected();
+        let removed = changes.iter().flat_map(|one| &one.before);
+        let removed = removed.filter(is_connected);
+        let added = changes.iter().flat_map(|one| &one.after);
+        let added = added.filter(is_connected);
+        let keyed = |one: &Arc<LocalContainer>| one.attachment.key.clone();
+        let changed = self.changed_local.get_or_insert_default();
+        changed.extend(removed.clone().map(|one| (keyed(one), None)));
+        changed.extend(added.clone().map(|one| (keyed(one), Some(Arc::clone(one)))));
 
-    /// Whether the cluster had a private network at the last update.
-    fn has_networks(&self) -> bool {
-        !self.resolved.networks.members.is_empty()
+        let (removed, added) = (removed.map(Arc::as_ref), added.map(Arc::as_ref));
+        self.kubernetes.follow_local(removed.clone(), added.clone());
+        self.applied.population.update(removed, added);
     }
 
     /// Follows a change of the containers on another host.
     pub(crate) fn remote_containers_changed(&mut self, difference: &Difference) {
         self.networks.remote_containers_changed(difference);
-        self.applied.remote.update(difference);
-        self.changed |= self.applied.remote.identities.is_changed();
+        let Difference { removed, added } = difference;
+        let [removed, added] = [removed, added].map(|all| all.iter().map(Arc::as_ref));
+        self.applied.population.update(removed, added);
+    }
+
+    /// Follows a change of the host's other interfaces. Those of each container come with it.
+    pub(crate) fn interfaces_changed(
+        &mut self,
+        before: &SecondaryInterfaces,
+        after: &SecondaryInterfaces,
+    ) {
+        let disputed = std::mem::replace(&mut self.disputed, after.disputed_addresses());
+        self.changed |= disputed != self.disputed
+            || before.host_addresses != after.host_addresses
+            || before.plain_networks != after.plain_networks;
+        self.changed_local.get_or_insert_default();
+    }
+
+    /// Whether the cluster had a private network at the last update.
+    fn has_networks(&self) -> bool {
+        self.compiled.has_networks()
     }
 
     /// Notes that the records of these peers, or their reachability, have changed.
@@ -522,9 +502,10 @@ impl PolicyEngine {
     pub(crate) fn set_exemptions(&mut self, exemptions: &Exemptions) {
         let before = std::mem::replace(&mut self.exemptions, exemptions.clone());
         self.changed |= before.has_egress != exemptions.has_egress;
-        if before.is_published != exemptions.is_published || before.trusted != exemptions.trusted {
-            self.containers_changed();
-        } else if self.may_inherit {
+        self.changed |= before.is_published != exemptions.is_published;
+        self.changed |=
+            before.trusted != exemptions.trusted && (self.had_policy || self.had_network);
+        if self.may_inherit {
             self.changed |= before.backends != exemptions.backends;
         } else if self.had_policy {
             self.changed_backends
@@ -561,303 +542,197 @@ impl PolicyEngine {
         // Empty rules need not wait for gossip, unless a VIP port is published: they may then be
         // empty only because its remote backends are still unknown.
         let may_lack_backends = self.exemptions.is_published && !self.applied.is_empty();
+        let enforcement = &self.compiled.enforcement;
         if !self.may_inherit {
-            self.enforcement.clone()
-        } else if !self.enforcement.is_empty() || may_lack_backends {
+            Arc::clone(enforcement)
+        } else if !enforcement.is_empty() || may_lack_backends {
             Arc::new(Enforcement::inherited())
         } else {
-            Arc::new(Enforcement::clone(&self.enforcement).with_inherited_frames())
+            Arc::new(Enforcement::clone(enforcement).with_inherited_frames())
         }
     }
 
-    /// Whether an input has changed since the last [`Self::update`].
+    /// Whether the next [`Self::update`] compiles the rules.
     pub(crate) fn is_changed(&self) -> bool {
         self.changed
     }
 
-    /// Brings the members of networks up to date, unless that needs an [`Self::update`]. Returns
-    /// whether a set in the kernel has changed.
-    pub(crate) fn move_members(
-        &mut self,
-        containers: &Containers,
-        names: &NameIndex,
-        network: &Network,
-    ) -> bool {
-        let hosts_have_changed = self.networks.follow_hosts(network);
-        let moves = self.networks.take_moves(names);
-        let may_have_joined = std::mem::take(&mut self.may_have_joined);
-        if !self.has_networks() {
-            let mut local = containers.iter().map(|one| &one.registration);
-            self.changed |= moves.values().flatten().any(|member| member.is_private)
-                || (may_have_joined && local.any(|one| one.private_network().is_some()));
-            return false;
-        }
-        let local = &self.resolved.local;
-        self.changed |= hosts_have_changed || moves.keys().any(|address| local.contains(address));
-        if self.changed || moves.is_empty() {
-            return false;
-        }
-
-        let mut elements = 0;
-        let members = &mut self.resolved.networks.members;
-        for (address, after) in moves {
-            let before = members.remove(&address);
-            elements += self
-                .enforcement
-                .move_member(address, before.as_deref(), after.as_deref());
-            members.extend(after.map(|after| (address, after)));
-        }
-        self.changed = !self.resolved.networks.has_private();
-        elements > 0
+    #[cfg(test)]
+    pub(crate) fn forget_rules(&mut self) {
+        self.changed = true;
     }
 
-    /// Brings the addresses of remote containers up to date, unless that needs an [`Self::update`].
-    /// Returns whether a set in the kernel has changed.
-    pub(crate) fn move_addresses(&mut self, network: &Network, settings: &Settings) -> bool {
+    /// Brings the rules up to date with the containers on all hosts. Returns whether they, or the
+    /// permits, may have changed.
+    pub(crate) fn update(
+        &mut self,
+        containers: &Snapshot,
+        (names, others): (&NameIndex, &SecondaryInterfaces),
+        network: &Network,
+        settings: &Settings,
+    ) -> bool {
+        self.changed |= self.networks.follow_hosts(network) && self.has_networks();
         self.changed |= self.kubernetes.follow_leases(network, settings);
         self.changed |= self.applied.nodes.follow(network);
+        self.changed |= self.applied.population.identities.is_changed();
+        let changes = self.take_changes(names);
+        let is_local = changes.local.is_some();
+        if !self.changed && !is_local && changes.addresses.is_empty() && changes.networks.is_empty()
+        {
+            return false;
+        }
+
+        let workloads = Workloads::new(containers, names, others, settings);
+        match self.change_elements(changes, &workloads) {
+            Some(0) if !is_local => return false,
+            Some(_) if !is_local && !self.resolved().restricts_egress => return true,
+            Some(_) => {}
+            None => self.recompile(&settings.kernel.bridge, &workloads),
+        }
+        self.egress_version += 1;
+        true
+    }
+
+    /// Returns what has changed since the last call, as far as the rules can follow it in place.
+    fn take_changes(&mut self, names: &NameIndex) -> Changes {
+        let mut addresses = std::mem::take(&mut self.changed_backends);
+        let sources = [
+            &self.kubernetes.pods.addresses,
+            &self.applied.population.addresses,
+        ];
+        let moved = sources.into_iter().flat_map(|source| source.changes());
+        let moved = Vec::from_iter(moved.take(MOVE_LIMIT));
+        self.moves += moved.len() + addresses.len();
+        addresses.extend(moved);
+
+        let networks = self.networks.take_moves(names);
+        self.changed |= self.has_networks() && networks.len() >= MOVE_LIMIT;
+
+        let local = self.changed_local.take();
+        // Near a size limit, each local container may be the one that reaches it.
+        let policies = self.resolved().policies();
+        let is_tight = !policies.too_large.is_empty() || !policies.near_limit.is_empty();
+        self.changed |= self.moves >= MOVE_LIMIT || (is_tight && local.is_some());
+        let admit = |(key, container): (_, Option<Arc<LocalContainer>>)| {
+            let admitted = container.and_then(|one| self.admit(&one, self.endpoints(&one)));
+            (key, admitted)
+        };
+        let local = local.filter(|_| !self.changed);
+        Changes {
+            local: local.map(|all| all.into_iter().map(admit).collect()),
+            addresses,
+            networks,
+        }
+    }
+
+    /// Returns how many set elements have changed; `None` if the rules must be compiled instead.
+    fn change_elements(&mut self, changes: Changes, workloads: &Workloads<'_>) -> Option<usize> {
+        if self.changed {
+            return None;
+        }
+        let context = Context {
+            workloads,
+            exemptions: &self.exemptions,
+            demand: self.demand(),
+        };
         let sources = [
             &mut self.kubernetes.pods.addresses,
-            &mut self.applied.remote.addresses,
+            &mut self.applied.population.addresses,
         ];
-        let mut moved = std::mem::take(&mut self.changed_backends);
-        moved.extend(
-            sources
-                .iter()
-                .flat_map(|source| source.changes())
-                .take(MOVE_LIMIT),
-        );
-        if moved.is_empty() {
-            return false;
+        let elements = self.compiled.update(changes, sources, context)?;
+        if !self.is_empty() {
+            self.moves += elements;
         }
-
-        self.moves += moved.len();
-        self.changed |= self.moves >= MOVE_LIMIT
-            || moved
-                .iter()
-                .any(|address| self.resolved.has_rules_for(*address));
-        if self.changed {
-            return false;
-        }
-
-        let policies = Arc::make_mut(&mut self.resolved.policies);
-        for source in sources {
-            source.apply_changes(policies);
-        }
-        let mut elements = 0;
-        for address in moved {
-            let endpoints = self.resolved.policies.at(address);
-            elements += self.enforcement.move_address(address, &endpoints);
-            let Some(more) = self.move_backend(address, endpoints) else {
-                self.changed = true;
-                return false;
-            };
-            elements += more;
-        }
-
-        self.moves += elements;
-        self.changed = self.moves >= MOVE_LIMIT;
-        if elements > 0 && self.resolved.restricts_egress {
-            self.egress_version += 1;
-        }
-        elements > 0
+        (self.moves < MOVE_LIMIT).then_some(elements)
     }
 
-    /// Follows an address that is or was a backend, and returns how many sets have changed.
-    /// Backends with the same endpoints and IP version share nftables chains. Returns `None` for
-    /// the first or last of those, because only a full update adds or removes chains.
-    fn move_backend(&mut self, address: IpAddr, endpoints: Vec<u32>) -> Option<usize> {
-        let mut changed = 0;
-        if let Some(before) = self.resolved.backends.remove(&address) {
-            // The chains can stay only if another backend still uses them.
-            self.resolved.replica(address, &before)?;
-            changed += self.enforcement.remove_backend(address);
-        }
-        if self.exemptions.backends.contains(&address) {
-            let replica = self.resolved.replica(address, &endpoints)?;
-            changed += self.enforcement.add_backend(address, replica);
-            self.resolved.backends.insert(address, endpoints);
-        }
-        Some(changed)
-    }
-
-    /// Recomputes the rules for these containers.
-    pub(crate) fn update(&mut self, bridge: &BridgeName, workloads: &Workloads<'_>) {
-        let (mut policies, pods) = self.kubernetes.with_containers(&workloads.here);
-        let first = self
-            .applied
+    fn recompile(&mut self, bridge: &BridgeName, workloads: &Workloads<'_>) {
+        let mut policies = self.kubernetes.with_addresses(workloads);
+        self.applied
             .add_to(&mut policies, workloads, self.kubernetes.is_in_use());
         tracing::debug!(
             policies = policies.policies.len(),
             endpoints = policies.endpoints.len(),
             "compiling the policies"
         );
-        let (enforcement, resolved) = self.compile(policies, pods, first, bridge, workloads);
+        let endpoints = workloads.here.iter().map(|one| self.endpoints(one));
+        let compiled = self.compile(policies, endpoints, bridge, workloads);
+        for (key, one) in &compiled.here {
+            one.log(self.compiled.here.get(key));
+        }
         // A VIP must not forward to a backend whose policies the previous run's rules lack.
-        self.may_inherit &= resolved.backends.iter().all(|(address, endpoints)| {
-            let policies = resolved.policies.about(endpoints, Direction::Ingress);
+        self.may_inherit &= compiled.backends.iter().all(|(address, backend)| {
+            let policies = compiled.resolved.policies();
+            let policies = policies.about(&backend.endpoints, Direction::Ingress);
             policies.is_empty() || self.inherited.contains(address)
         });
-        self.enforcement = Arc::new(enforcement);
-        self.resolved = resolved;
+        self.compiled = compiled;
         self.had_network |= self.has_networks();
-        self.egress_version += 1;
         self.moves = 0;
         self.changed = false;
     }
 
-    /// Builds the rules for the kernel. A local container can have one endpoint per source: for the
-    /// `n`th, `pods[n]` in the policies of Kubernetes, and `first + n` in the applied ones.
+    /// Builds the rules for the kernel. `endpoints` are those of the local containers, in order.
     fn compile(
         &self,
-        mut policies: Policies,
-        pods: Vec<Option<u32>>,
-        first: Option<u32>,
+        policies: Policies,
+        endpoints: impl Iterator<Item = Endpoints>,
         bridge: &BridgeName,
         workloads: &Workloads<'_>,
-    ) -> (Enforcement, Resolved) {
-        // Collect the containers for which this host enforces policies.
-        let endpoints = (0..).zip(pods).map(|(at, kubernetes)| Endpoints {
-            kubernetes,
-            applied: first.map(|first: u32| first.saturating_add(at)),
-        });
-        let (mut members, closed) = self.admit(workloads.here.iter().zip(endpoints));
-        // Containers may also be on a Docker network.
-        others::add_ports(&mut members, workloads.others);
-        let backends = self.exemptions.backends(&policies, &members);
-
-        // Build the kernel rules, omitting the rules of policies that exceed the size limits.
-        let enforced = members.values().chain(&backends);
-        fit_into_kernel(&mut policies, enforced.flat_map(|one| &one.endpoints));
-        let aliases = others::aliases(&workloads.here, &members);
-        let proxies = docker::proxies(workloads);
-        let networks = self.networks.collect(workloads, &self.exemptions);
-        // Only the kernel's copy of the policies gets the VIP exemptions, the proxies and the
-        // aliases.
-        let mut open = self.exemptions.open(&policies);
-        if !proxies.is_empty() {
-            open.to_mut().hide_proxies(&proxies);
-        }
-        if !aliases.is_empty() {
-            open.to_mut().add_aliases(&aliases);
-        }
-        let enforcement =
-            Enforcement::new(bridge, &networks, &open, &members, &backends, &self.marks);
-
-        // Collect the results that the CLI and `weft doctor` report.
-        let restricted_dns = docker::restricted_dns(&workloads.here, &policies, &members);
-        let gaps = others::gaps(&workloads.here, &enforcement, workloads.others);
-        let restricts_egress = members.values().any(|member| {
-            !policies
-                .about(&member.endpoints, Direction::Egress)
-                .is_empty()
-        });
-        let local = workloads
-            .here
-            .iter()
-            .flat_map(|container| &container.addresses);
-        let backends = backends
-            .into_iter()
-            .filter_map(|backend| Some((*backend.addresses.first()?, backend.endpoints)));
-        let permitted = members.keys().cloned().collect();
-        let HostNetworks {
-            cluster, private, ..
-        } = networks;
-        let needs_permits = self.had_policy
-            || !private.is_empty()
-            || (self.exemptions.has_egress && workloads.has_docker);
-        let permits = needs_permits.then(|| self.permits(members, &closed, workloads));
-        // `nft flush ruleset` must close the ports even if no container here is isolated, because
-        // the policies on other hosts rely on this host's anti-spoofing.
-        let is_protected =
-            cluster.has_private() || (self.had_policy && !(self.is_empty() && closed.is_empty()));
-        let resolved = Resolved {
-            policies: Arc::new(policies),
-            networks: cluster,
-            private: private.len(),
-            proxies,
-            aliases,
-            local: local.copied().collect(),
-            backends: backends.collect(),
-            restricts_egress,
-            gaps,
-            permitted,
-            closed,
-            restricted_dns,
+    ) -> Compilation {
+        let local = workloads.here.iter().zip(endpoints);
+        let here = BTreeMap::from_iter(local.filter_map(|(one, endpoints)| {
+            Some((one.attachment.key.clone(), self.admit(one, endpoints)?))
+        }));
+        let is_private = here.values().any(Admitted::is_private);
+        let networks = self
+            .networks
+            .collect(is_private, workloads, &self.exemptions);
+        let context = Context {
+            workloads,
+            exemptions: &self.exemptions,
+            demand: self.demand(),
         };
-        let enforcement = enforcement
-            .with_permits(permits)
-            .with_protection(is_protected);
-        (enforcement, resolved)
+        Compilation::new(policies, networks, here, (bridge, &self.marks), context)
     }
 
-    /// Sorts the local containers into those with a permit, by host veth, and those without.
-    fn admit<'a>(
-        &self,
-        containers: impl Iterator<Item = (&'a LocalContainer<'a>, Endpoints)>,
-    ) -> (BTreeMap<String, Member>, Vec<Closed>) {
-        let admission = Admission {
+    fn endpoints(&self, container: &LocalContainer) -> Endpoints {
+        Endpoints {
+            kubernetes: self.kubernetes.endpoint(container),
+            applied: self.applied.population.endpoint(container),
+        }
+    }
+
+    fn demand(&self) -> Demand {
+        Demand {
             missing_applied: self.missing_applied,
             had_policy: self.had_policy,
-            kubernetes: &self.kubernetes,
-            applied: &self.applied,
             has_policies: !self.is_empty(),
             has_egress: self.exemptions.has_egress,
-            networks: &self.networks,
-        };
-        let mut members = BTreeMap::new();
-        let mut closed = Vec::new();
-        for (one, endpoints) in containers {
-            let Some(host_veth) = one.host_veth.clone() else {
-                continue;
-            };
-            let verdict = admission.admit(one, endpoints);
-            self.resolved
-                .log_permit(one, &host_veth, verdict.as_ref().err().copied());
-            match verdict {
-                Ok(member) => _ = members.insert(host_veth, member),
-                Err(wait) => closed.push(Closed {
-                    name: one.shown(),
-                    host_veth,
-                    addresses: one.addresses.clone(),
-                    wait,
-                    since: one.since,
-                }),
-            }
-        }
-        (members, closed)
-    }
-
-    /// Returns the permits for the kernel.
-    fn permits(
-        &self,
-        members: BTreeMap<String, Member>,
-        closed: &[Closed],
-        workloads: &Workloads<'_>,
-    ) -> Permits {
-        // Networks restrict nothing on other bridges, so a container's ports there stay open.
-        let mut closed = closed.iter().filter(|one| one.wait != Wait::Networks);
-        // So do they while a running container joins a further network.
-        let open = members.values().flat_map(|member| &member.other_ports);
-        let open: BTreeSet<&String> = open.map(|port| &port.host_veth).collect();
-        let closed_elsewhere = closed
-            .clone()
-            .flat_map(|one| others::ports(workloads.others, &one.host_veth))
-            .filter(|port| !open.contains(port))
-            .collect();
-        let may_restrict = !self.is_empty()
-            || self.exemptions.has_egress
-            || (self.had_policy && self.missing_applied.is_some())
-            || closed.next().is_some();
-        // Closing a shared gateway bridge would cut off containers that are not on a Weft network.
-        let closes_gateway =
-            workloads.has_docker && may_restrict && !workloads.others.gateway_bridge.is_shared;
-        let gateway = closes_gateway.then(|| docker::gateway_permits(&members, workloads.others));
-        Permits {
-            ports: members.into_keys().collect(),
-            gateway,
-            closed_elsewhere,
             stamp: self.stamp(),
         }
+    }
+
+    /// Decides about the permit of a local container. `None` if it cannot have a link.
+    fn admit(&self, container: &Arc<LocalContainer>, endpoints: Endpoints) -> Option<Admitted> {
+        let admission = Admission {
+            demand: self.demand(),
+            kubernetes: &self.kubernetes,
+            applied: &self.applied,
+            networks: &self.networks,
+        };
+        let mut permit = admission.admit(container, endpoints);
+        // The container may also be on a Docker network.
+        if let Ok(member) = &mut permit {
+            others::add_ports(member, container, &self.disputed);
+        }
+        Some(Admitted {
+            container: Arc::clone(container),
+            host_veth: container.host_veth.clone()?,
+            permit,
+            membership: self.networks.membership(container),
+            restricts_egress: false,
+            restricts_dns: false,
+        })
     }
 }

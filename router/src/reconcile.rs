@@ -4,12 +4,14 @@
 //! differs in the kernel. It also restores what other processes remove.
 
 mod desired;
+mod host;
 pub mod io;
 mod remotes;
 mod report;
 mod updates;
 
-pub use desired::{Changed, DesiredHost, DesiredKernel};
+pub use desired::{Changed, DesiredKernel};
+pub use host::{DesiredContainer, DesiredHost};
 pub use remotes::Remotes;
 pub use report::{Inspection, KernelReport};
 pub use updates::{KernelStatus, KernelUpdate};

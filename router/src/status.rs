@@ -26,6 +26,7 @@ use crate::containers::Containers;
 use crate::containers::docker::DockerPlugin;
 use crate::containers::index::NameIndex;
 use crate::containers::names;
+use crate::containers::snapshot::Snapshot;
 use crate::peers::addresses::CLONE_REASON;
 use crate::peers::network::{Network, status};
 use crate::policy::{Denials, PolicyEngine};
@@ -41,6 +42,7 @@ pub(crate) struct Overview<'a> {
     pub(crate) network: &'a Network,
     pub(crate) allocator: Option<&'a Allocator>,
     pub(crate) containers: &'a Containers,
+    pub(crate) snapshot: &'a Snapshot,
     pub(crate) others: &'a weft_fastpath::SecondaryInterfaces,
     pub(crate) docker: &'a DockerPlugin,
     pub(crate) names: &'a NameIndex,

@@ -84,6 +84,7 @@ impl Session {
             table_id,
             socket,
             seen: None,
+            dumps: 0,
             revisions: self.revisions.clone(),
             protection: 0,
             wanted: None,
@@ -99,6 +100,8 @@ pub struct Connection {
     socket: Result<Socket, Error>,
     /// The cached table, and the revision at which it was read.
     seen: Option<(u32, TableState)>,
+    /// How often the cache was filled from the kernel.
+    dumps: u64,
     revisions: SharedRevisions,
     /// The flags of [`PROTECTED`] that the table had when it was last read or written. Plans do not
     /// see them.
@@ -128,6 +131,12 @@ impl Connection {
         state.table.as_ref()
     }
 
+    /// Returns a number that stays the same while only this connection's writes have changed the
+    /// cached table; `None` while none is cached.
+    pub fn epoch(&self) -> Option<u64> {
+        self.cached().map(|_| self.dumps)
+    }
+
     /// Reads the table and applies the changes that `plan` returns, until `plan` returns none,
     /// or has changed only elements and the rules of regular chains. Returns all applied changes.
     ///
@@ -141,7 +150,7 @@ impl Connection {
         &mut self,
         plan: impl Fn(Option<&Table>) -> Vec<TableChange>,
     ) -> Result<Vec<TableChange>, Error> {
-        Self::converge_together(&mut [self], |_, found| plan(found))
+        Self::converge_together(&mut [self], |table| plan(table.cached()))
     }
 
     /// Like [`Self::converge`] for several tables of one [`Session`]. In each round, all changes
@@ -151,7 +160,7 @@ impl Connection {
     /// As [`Self::converge`]. The error names the first changed table, whichever was at fault.
     pub fn converge_together(
         tables: &mut [&mut Self],
-        plan: impl Fn(&TableId, Option<&Table>) -> Vec<TableChange>,
+        plan: impl Fn(&Self) -> Vec<TableChange>,
     ) -> Result<Vec<TableChange>, Error> {
         let mut done = Vec::new();
         let mut last_error = Error::NotConverged {
@@ -162,7 +171,7 @@ impl Connection {
             let mut plans = Vec::new();
             for table in tables.iter_mut() {
                 let result = table.refresh();
-                let changes = plan(&table.table_id, table.cached());
+                let changes = plan(table);
                 match result {
                     Err(error) if !error.is(&[libc::EOPNOTSUPP]) || !changes.is_empty() => {
                         return Err(error);
@@ -345,6 +354,7 @@ impl Connection {
             }
         }
         self.seen = Some((revision, state));
+        self.dumps += 1;
         self.protection = protection;
         Ok(())
     }
@@ -598,6 +608,7 @@ mod tests {
             table_id,
             socket: Err(missing.clone()),
             seen: None,
+            dumps: 0,
             revisions: Session::open().revisions,
             protection: 0,
             wanted: None,

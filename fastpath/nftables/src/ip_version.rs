@@ -7,7 +7,7 @@ use crate::table::Key;
 use crate::uapi::{NFPROTO_IPV4, NFPROTO_IPV6};
 
 /// A version of the Internet Protocol.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum IpVersion {
     /// IPv4.
     V4,

@@ -79,11 +79,17 @@ impl AddressMap {
             .filter_map(|owner| self.endpoint(owner))
     }
 
+    /// Returns the index of an identity's endpoint, in the policies that were last passed to
+    /// [`Self::fill`].
+    pub fn endpoint_of(&self, identity: Identity) -> Option<u32> {
+        self.identities.get(&identity).copied()
+    }
+
     fn endpoint(&self, owner: Owner) -> Option<usize> {
         let index = match owner {
             Owner::Unknown => self.unknown,
             Owner::Endpoint(index) => Some(index),
-            Owner::Identity(identity) => self.identities.get(&identity).copied().or(self.unknown),
+            Owner::Identity(identity) => self.endpoint_of(identity).or(self.unknown),
         };
         index.map(|index| index as usize)
     }

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 
 use crate::blocks::Block;
-use crate::model::{Action, Peers, Policies};
+use crate::model::{Action, Peers, Policies, Policy};
 
 impl Policies {
     /// Makes every selector and IP block match an alias if and only if it matches the container's
@@ -28,6 +28,16 @@ impl Policies {
                 adjust_blocks(peers, aliases);
             }
         }
+    }
+
+    /// Whether the blocks of any rule match only one of two addresses. If not,
+    /// [`Self::add_aliases`] changes no rule for this pair.
+    pub fn tell_apart(&self, alias: IpAddr, own: IpAddr) -> bool {
+        let rules = self.policies.iter().flat_map(Policy::all_rules);
+        rules.flat_map(|rule| &rule.peers).any(|peers| {
+            let matches = |address| peers.blocks.iter().any(|block| block.contains(address));
+            matches(alias) != matches(own)
+        })
     }
 
     /// Takes the addresses of `docker-proxy` out of the blocks that admit clients. Only a block

@@ -85,18 +85,6 @@ impl Pod {
             ..Self::default()
         }
     }
-
-    /// Returns a placeholder that no policy for containers selects, because its namespace has an
-    /// invalid name. It takes the place of a Kubernetes pod, so that `weft policy apply` cannot
-    /// override the Kubernetes policies.
-    pub fn unselectable(name: String, addresses: BTreeSet<IpAddr>) -> Self {
-        Self {
-            namespace: "(none)".to_owned(),
-            name,
-            addresses,
-            ..Self::default()
-        }
-    }
 }
 
 impl Objects {

@@ -6,7 +6,7 @@
 //! The limits grow with the cluster, and the set of all pods is free, because a host has it only
 //! once. Higher limits would admit larger policies, for more kernel memory and slower updates.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use crate::budget::is_near;
 use crate::model::{Endpoint, Group, Peers, Policies, Policy, Tier};
@@ -148,7 +148,7 @@ fn is_all_pods(policies: &Policies, group: usize) -> bool {
 /// for each namespace.
 fn costs_by_namespace(
     policies: &Policies,
-    here: &BTreeSet<u32>,
+    here: &BTreeMap<u32, usize>,
     sizes: &Sizes,
 ) -> Vec<Vec<(usize, Cost)>> {
     let mut namespaces = BTreeMap::<&str, Vec<_>>::new();
@@ -157,7 +157,8 @@ fn costs_by_namespace(
             continue;
         }
         let group = policies.groups.get(policy.selects);
-        let selected = group.map_or(0, |group| group.members.intersection(here).count());
+        let members = group.into_iter().flat_map(|group| &group.members);
+        let selected = members.filter_map(|at| here.get(at)).sum();
         if selected > 0 {
             let costs = namespaces.entry(policy.namespace()).or_default();
             costs.push((at, Cost::of(policy, selected, policies, sizes)));
@@ -170,13 +171,16 @@ fn costs_by_namespace(
 /// [`Policies::too_large`]. [`Policies::near_limit`] names the largest policy of each namespace
 /// that is close to that.
 ///
-/// `here` holds the indices of this host's endpoints. Namespaces are processed in order of
+/// `here` holds the endpoint of each container of this host. Namespaces are processed in order of
 /// increasing cost, and so are the policies within each namespace, so that a shared limit hits the
 /// most expensive ones.
 pub fn fit_into_kernel<'a>(policies: &mut Policies, here: impl IntoIterator<Item = &'a u32>) {
-    let here: BTreeSet<u32> = here.into_iter().copied().collect();
+    let mut counts = BTreeMap::new();
+    for endpoint in here {
+        *counts.entry(*endpoint).or_default() += 1;
+    }
     let sizes = Sizes::of(policies);
-    let mut namespaces = costs_by_namespace(policies, &here, &sizes);
+    let mut namespaces = costs_by_namespace(policies, &counts, &sizes);
     namespaces.sort_by_cached_key(|costs| costs.iter().map(|(_, cost)| cost.total).sum::<usize>());
 
     let mut host = Cost::default();

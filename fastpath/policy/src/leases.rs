@@ -139,6 +139,8 @@ pub struct PodIndex {
     lessors: NamesByAddress,
     /// The bridge addresses by peer name.
     bridges: BTreeMap<String, Vec<IpAddr>>,
+    /// The addresses of this host's containers, with the endpoint of each container that has one.
+    local: BTreeMap<IpAddr, Vec<Option<u32>>>,
     /// The owners of each address, derived from the fields above.
     pub addresses: AddressMap,
 }
@@ -305,6 +307,32 @@ impl PodIndex {
         bridges_changed
     }
 
+    /// Gives an address to a container of this host, which may have an endpoint. A deleted pod may
+    /// still list that address, and loses it.
+    pub fn add_local(&mut self, address: IpAddr, endpoint: Option<u32>) {
+        self.local.entry(address).or_default().push(endpoint);
+        self.assign(address);
+    }
+
+    /// Undoes [`Self::add_local`].
+    pub fn remove_local(&mut self, address: IpAddr, endpoint: Option<u32>) {
+        let mut users = self.local.remove(&address).unwrap_or_default();
+        if let Some(at) = users.iter().position(|one| *one == endpoint) {
+            users.swap_remove(at);
+        }
+        if !users.is_empty() {
+            self.local.insert(address, users);
+        }
+        self.assign(address);
+    }
+
+    /// Undoes every [`Self::add_local`].
+    pub fn clear_local(&mut self) {
+        for address in std::mem::take(&mut self.local).into_keys() {
+            self.assign(address);
+        }
+    }
+
     /// Returns the addresses that a pod's status or its router gives it.
     fn candidates(&self, name: &str) -> BTreeSet<IpAddr> {
         let Some(pod) = self.pods.get(name) else {
@@ -358,7 +386,15 @@ impl PodIndex {
     /// Updates the owners of an address.
     fn assign(&mut self, address: IpAddr) {
         let owner = |user: Option<&str>| user.map_or(Owner::Unknown, |pod| self.pods[pod].owner);
-        let new: BTreeSet<Owner> = self.users(address).into_iter().map(owner).collect();
+        let new: BTreeSet<Owner> = match self.local.get(&address) {
+            Some(local) => local
+                .iter()
+                .flatten()
+                .copied()
+                .map(Owner::Endpoint)
+                .collect(),
+            None => self.users(address).into_iter().map(owner).collect(),
+        };
         let old: BTreeSet<Owner> = self.addresses.owners(address).collect();
         for owner in old.difference(&new) {
             self.addresses.remove(address, *owner);

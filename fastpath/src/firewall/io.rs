@@ -32,7 +32,7 @@ use crate::names::{BridgeName, is_table_of, table_name};
 use crate::nat::Protocol;
 use crate::nat::ephemeral::EphemeralPorts;
 use crate::pipeline::{self, FRAMES, OwnTable, PACKETS, Stage, TABLES};
-use crate::policy::{self, Enforcement, Grant, denied, permits};
+use crate::policy::{self, Enforcement, Grant, Rules, denied, permits};
 use crate::problem::Component;
 use crate::subnets::io::forwarding;
 use crate::subnets::routing::HostRouting;
@@ -57,12 +57,20 @@ const FORMER_TABLES: [(Stage, Family, &str); 8] = [
     (pipeline::NOT_A_ROUTER, Family::Inet, "forwarding"),
 ];
 
+/// Policies that a table has, as long as its connection is in this epoch.
+struct Written {
+    stage: Stage,
+    epoch: u64,
+    policies: Arc<Rules>,
+}
+
 /// Reads and writes the firewall state of one bridge.
 pub struct Firewall {
     bridge: BridgeName,
     pub(crate) session: Session,
     /// One nftables handle for each of the [`TABLES`].
     connections: [Connection; TABLES.len()],
+    written: Vec<Written>,
     /// The latch of the last [`Self::write`].
     latch: Option<Latch>,
     /// Whether a flush may have removed some parts of that write, and left the later ones.
@@ -89,6 +97,7 @@ impl Firewall {
             bridge: bridge.clone(),
             connections: TABLES.map(|table| session.connect(table.id(&bridge))),
             session,
+            written: Vec::new(),
             latch: None,
             is_torn: false,
             release: release(),
@@ -193,6 +202,7 @@ impl Firewall {
             let state = self.observe(table);
             let on = Observed {
                 found: state.as_ref().ok().and_then(|state| state.table.as_ref()),
+                written: None,
                 host: &self.routing,
                 conntrack_limits: self.conntrack_limits,
                 others_translate: &|| self.conntrack.others_translate(&name),
@@ -218,14 +228,20 @@ impl Firewall {
         let was_untracked = !conntrack::has_entries();
         let created = RefCell::new(Vec::new());
         let name = PACKETS.id(&self.bridge).name;
-        let plan = |id: &TableId, found: Option<&Table>| {
+        let is_planned = |one: &mut Written| parts.iter().any(|part| part.stage == one.stage);
+        let written = Vec::from_iter(self.written.extract_if(.., is_planned));
+        let plan = |connection: &Connection| {
+            let (id, found) = (connection.table_id(), connection.cached());
             let table = TABLES.into_iter().find(|table| table.what == id.what);
             let table = table.expect("each connection is to one of the `TABLES`");
             let own = parts.iter().map(|part| part.stage);
             let missing = own.filter(|one| one.table == table && !ruleset::is_called(found, *one));
             created.borrow_mut().extend(missing);
+            let epoch = connection.epoch();
+            let holds = |one: &&Written| one.stage.table == table && Some(one.epoch) == epoch;
             let on = Observed {
                 found,
+                written: written.iter().find(holds).map(|one| &*one.policies),
                 host: &self.routing,
                 conntrack_limits: self.conntrack_limits,
                 others_translate: &|| self.conntrack.others_translate(&name),
@@ -236,6 +252,7 @@ impl Firewall {
         let tables = tables.filter(|(table, _)| has_part_of(parts, *table));
         let mut connections = Vec::from_iter(tables.map(|(_, connection)| connection));
         let changes = Connection::converge_together(&mut connections, plan)?;
+        self.note_written(parts);
 
         // Tell the conntrack cleaner. An empty conntrack table is taken to mean that it was off.
         let created = created.into_inner();
@@ -252,6 +269,19 @@ impl Firewall {
             self.conntrack.host_ports_changed();
         }
         Ok(changes)
+    }
+
+    fn note_written(&mut self, parts: &[Part<'_>]) {
+        for part in parts {
+            let epoch = self.connection(part.stage.table).epoch();
+            if let Some((policies, epoch)) = part.policies.zip(epoch) {
+                self.written.push(Written {
+                    stage: part.stage,
+                    epoch,
+                    policies: Arc::clone(policies),
+                });
+            }
+        }
     }
 
     /// Writes the whole ruleset, and returns the errors of each component, even if it has none.
@@ -592,6 +622,7 @@ impl Firewall {
 
     /// Removes all our tables and FORWARD rules, continuing after errors.
     pub(crate) async fn teardown(&mut self, done: &mut Teardown) {
+        self.written.clear();
         for connection in &mut self.connections {
             match connection.remove() {
                 Ok(true) => done.removed.push(connection.table_id().to_string()),

@@ -92,7 +92,7 @@ impl Latch {
             covers_ports: has_policies || has_plaintext,
             completes_checksums: has_policies,
             others: others.cloned().collect(),
-            senders: enforcement.senders().clone(),
+            senders: enforcement.senders(),
         }
     }
 

@@ -5,6 +5,8 @@
 //! and removed by `weft reset`. Only the `netdev` tables are not listed: they refer to interfaces
 //! by ifindex, so they are written after those have been created.
 
+use std::sync::Arc;
+
 use weft_nftables::{Family, Table, TableChange};
 
 use super::boundary::Filter;
@@ -15,7 +17,7 @@ use super::latch::{self, Latch};
 use super::leaks::LeakFilter;
 use crate::names::BridgeName;
 use crate::pipeline::{self, OwnTable, Stage};
-use crate::policy::{Enforcement, Grant};
+use crate::policy::{Enforcement, Grant, Rules};
 use crate::problem::Component;
 use crate::subnets::forwarding;
 use crate::subnets::routing::HostRouting;
@@ -43,6 +45,8 @@ pub struct Ruleset<'a> {
 pub(super) struct Observed<'a> {
     /// The part's whole table, as the kernel has it.
     pub(super) found: Option<&'a Table>,
+    /// The policies that `found` is known to have.
+    pub(super) written: Option<&'a Rules>,
     pub(super) host: &'a HostRouting,
     pub(super) conntrack_limits: Option<ConntrackLimits>,
     /// Finds out whether another program performs DNAT.
@@ -59,6 +63,9 @@ pub struct Part<'a> {
     pub(super) stage: Stage,
     /// Builds it. `None` if the host does not need it.
     build: Builder<'a>,
+    /// The policies, if it has them. They are by far the largest part, so only the sets that have
+    /// changed since their last write are compared.
+    pub(super) policies: Option<&'a Arc<Rules>>,
 }
 
 /// Returns the changes that give a table those of the `parts` that belong in it. Their marks count
@@ -67,7 +74,14 @@ pub(super) fn plan(table: OwnTable, parts: &[Part<'_>], on: Observed<'_>) -> Vec
     let own = parts.iter().filter(|part| part.stage.table == table);
     let mut built = Vec::new();
     let mut has_latch = latch::is_in(on.found);
+    let mut patch = Table::default();
     for part in own {
+        if let Some((policies, written)) = part.policies.zip(on.written)
+            && let Some(changed) = policies.patch(written, on.found)
+        {
+            patch = ruleset::layer(part.stage, changed);
+            continue;
+        }
         let rules = (part.build)(on);
         if part.component == Component::Latch {
             has_latch = rules.is_some();
@@ -78,7 +92,7 @@ pub(super) fn plan(table: OwnTable, parts: &[Part<'_>], on: Observed<'_>) -> Vec
         let present = built.iter_mut().filter_map(|(_, rules)| rules.as_mut());
         present.for_each(marking::close);
     }
-    ruleset::plan(table, built, on.found)
+    ruleset::plan(table, built, patch, on.found)
 }
 
 impl<'a> Ruleset<'a> {
@@ -187,11 +201,13 @@ pub fn leak_part(filter: &LeakFilter) -> Part<'_> {
 /// Returns the parts that evaluate packets and frames, except for inherited ones. No other part of
 /// the policies has the addresses of remote containers.
 pub fn policy_parts(enforcement: &Enforcement) -> Vec<Part<'_>> {
-    let packets = part(Component::Policies, pipeline::POLICY_FORWARD, |on| {
-        enforcement.packets_part(on.found)
-    });
-    let frames = part(Component::Policies, pipeline::POLICY_FRAMES, |_| {
-        enforcement.frames_part()
+    let [packets, frames] = [pipeline::POLICY_FORWARD, pipeline::POLICY_FRAMES].map(|stage| {
+        let policies = enforcement.rules(stage);
+        let build = move |on: Observed<'_>| Some(policies?.whole(on.found));
+        Part {
+            policies,
+            ..part(Component::Policies, stage, build)
+        }
     });
     let packets = (!enforcement.is_inherited()).then_some(packets);
     let frames = (!enforcement.inherits_a_table()).then_some(frames);
@@ -266,5 +282,6 @@ fn part<'a>(
         component,
         stage,
         build: Box::new(build),
+        policies: None,
     }
 }

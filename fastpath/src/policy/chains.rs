@@ -26,12 +26,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use weft_nftables::{Chain, IpVersion, Name, Rule, RuleBuilder, Table, status};
+use weft_nftables::{Chain, Element, IpVersion, Rule, RuleBuilder, Set, Table, status};
 use weft_policy::{Action, Direction, Policies, Policy, Tier};
 use weft_problem::DropReason;
 
-use super::conditions::{Encoder, SetMembers, add_addresses, hash};
-use super::{End, Isolated, Member, PacketKind, VIP_EXEMPTION, denied};
+use super::conditions::{Encoder, Groups, hash};
+use super::elements::Placed;
+use super::selectors::{Class, Selection};
+use super::{End, PacketKind, VIP_EXEMPTION, denied};
 use crate::drops::DropExt as _;
 
 /// The maximum number of nftables rules that are copied into a container's own chain. Containers
@@ -41,19 +43,36 @@ const COPIED_RULES: usize = 8;
 /// most 256.
 const COMMENT_LIMIT: usize = 120;
 
-/// Sorted indices into `Policies::policies`.
-type Selection = Vec<usize>;
+/// The policies in the `Network` tier of the classes that share a chain. Each selection has the
+/// stems of the sets that must hold its containers' addresses.
+type Sharing<'a> = BTreeMap<&'a Selection, BTreeSet<String>>;
 
-/// The addresses of the containers that share a chain, grouped by the set of policies that selects
-/// them.
-type Sharing = BTreeMap<Selection, BTreeSet<IpAddr>>;
+/// How the containers of a class enter their chains.
+#[derive(Clone, Debug)]
+pub(super) struct Entrance {
+    /// The base name of the first chain.
+    chain: String,
+    /// The stems of the sets by which a shared chain tells these containers from others.
+    sets: BTreeSet<String>,
+}
 
-/// The policies that select a container, by tier.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Tiers {
-    admin: Selection,
-    network: Selection,
-    baseline: Selection,
+pub(super) type Entrances = BTreeMap<Class, Entrance>;
+
+impl Entrance {
+    /// Adds the elements of a container with these addresses.
+    pub(super) fn place(
+        &self,
+        direction: Direction,
+        addresses: &BTreeSet<IpAddr>,
+        placed: &mut Placed,
+    ) {
+        PacketKind::place_jumps(direction.as_str(), &self.chain, addresses, placed);
+        for stem in &self.sets {
+            for &address in addresses {
+                placed.packets(IpVersion::of(address).name(stem), Element::Address(address));
+            }
+        }
+    }
 }
 
 /// The packets that a rule applies to, before the conditions of its policy.
@@ -113,54 +132,38 @@ impl<'a> Chains<'a> {
         }
     }
 
-    /// Returns all chains, with the sets that their rules need, and the members of those sets.
-    pub(super) fn finish(self) -> (Table, SetMembers) {
+    /// Returns all chains, with the sets that their rules need, and the groups in those sets.
+    pub(super) fn finish(self) -> (Table, Groups) {
         let mut table = self.table;
         table.sets = self.conditions.sets;
-        (table, self.conditions.members)
+        (table, self.conditions.groups)
     }
 
-    /// Assigns each container its chain for one direction. A container that no policy restricts
-    /// gets no chain.
-    pub(super) fn assign(&mut self, containers: &mut [Isolated<'_>], direction: Direction) {
-        let tiers: Vec<_> = containers
-            .iter()
-            .map(|one| self.tiers(one.member, direction))
-            .collect();
-        let shared = self.share_large(containers, &tiers, direction);
-        let mut firsts = BTreeMap::new();
-        for (container, tiers) in containers.iter_mut().zip(&tiers) {
-            let first = firsts.entry(tiers).or_insert_with(|| {
+    /// Builds the chains of these classes, which are sorted.
+    pub(super) fn add_classes<'c>(&mut self, all: impl Iterator<Item = &'c Class>) -> Entrances {
+        let mut entrances = Entrances::new();
+        let side = |class: &Class| (class.is_remote, class.direction);
+        for classes in Vec::from_iter(all).chunk_by(|one, other| side(one) == side(other)) {
+            let (are_remote, direction) = side(classes[0]);
+            let shared = self.share_large(classes, are_remote, direction);
+            for &class in classes {
                 // The last tier is built first, because the admin tier needs its name. The baseline
                 // applies only if no `NetworkPolicy` selects the container.
-                let last = match shared.get(&tiers.network) {
-                    Some(chain) => Some(chain.clone()),
-                    None if tiers.network.is_empty() => self.tier(direction, &tiers.baseline, None),
-                    None => self.tier(direction, &tiers.network, None),
+                let shared = shared.get(&class.network);
+                let last = match shared {
+                    Some(shared) => Some(shared.chain.clone()),
+                    None if class.network.is_empty() => self.tier(direction, &class.baseline, None),
+                    None => self.tier(direction, &class.network, None),
                 };
-                self.tier(direction, &tiers.admin, last).map(Name::from)
-            });
-            if let Some(first) = first {
-                container.chains.insert(direction, first.clone());
+                let chain = self.tier(direction, &class.admin, last);
+                let entrance = Entrance {
+                    chain: chain.expect("a class has a policy"),
+                    sets: shared.map(|one| one.sets.clone()).unwrap_or_default(),
+                };
+                entrances.insert(class.clone(), entrance);
             }
         }
-    }
-
-    /// Returns the policies that select a container.
-    fn tiers(&self, member: &Member, direction: Direction) -> Tiers {
-        let about = self.policies.about(&member.endpoints, direction);
-        let of = |tier| {
-            about
-                .iter()
-                .filter(|(_, policy)| policy.tier == tier)
-                .map(|(at, _)| *at)
-                .collect()
-        };
-        Tiers {
-            admin: of(Tier::Admin),
-            network: of(Tier::Network),
-            baseline: of(Tier::Baseline),
-        }
+        entrances
     }
 
     /// Builds the chain for the policies of one tier and returns its base name. Packets that match
@@ -262,7 +265,11 @@ impl<'a> Chains<'a> {
     }
 
     /// Adds a chain for each kind of packet, and returns their common base name.
-    fn add(&mut self, stem: &str, rules: impl Fn(&mut Self, PacketKind) -> Vec<Rule>) -> String {
+    fn add(
+        &mut self,
+        stem: &str,
+        mut rules: impl FnMut(&mut Self, PacketKind) -> Vec<Rule>,
+    ) -> String {
         let chains = PacketKind::ALL.map(|kind| rules(self, kind));
         let name = self.name_by_content(stem, &chains);
         for (kind, rules) in PacketKind::ALL.into_iter().zip(chains) {
@@ -295,16 +302,16 @@ impl<'a> Chains<'a> {
         selection.iter().filter_map(|at| policies.policies.get(*at))
     }
 
-    /// Builds one shared chain per namespace for the containers that have many rules. Returns a map
-    /// from a container's policies to the name of its shared chain.
-    fn share_large(
+    /// Builds one shared chain per namespace for the classes that have many rules. Returns a map
+    /// from their policies in the `Network` tier to the shared chain.
+    fn share_large<'c>(
         &mut self,
-        containers: &[Isolated<'_>],
-        tiers: &[Tiers],
+        classes: &[&'c Class],
+        are_remote: bool,
         direction: Direction,
-    ) -> BTreeMap<Selection, String> {
-        let mut namespaces = BTreeMap::<BTreeSet<&str>, Sharing>::new();
-        for (container, Tiers { network, .. }) in containers.iter().zip(tiers) {
+    ) -> BTreeMap<&'c Selection, Entrance> {
+        let mut namespaces = BTreeMap::<BTreeSet<&str>, Sharing<'c>>::new();
+        for Class { network, .. } in classes.iter().copied() {
             let rules = self
                 .each(network)
                 .flat_map(|policy| policy.rules(direction).unwrap_or_default());
@@ -314,20 +321,18 @@ impl<'a> Chains<'a> {
                 let sharing = namespaces
                     .entry(self.each(network).map(Policy::namespace).collect())
                     .or_default();
-                sharing
-                    .entry(network.clone())
-                    .or_default()
-                    .extend(&container.member.addresses);
+                sharing.entry(network).or_default();
             }
         }
-        // Local containers and remote backends are assigned separately, and need separate sets.
-        let are_remote = containers.iter().all(|container| container.port.is_none());
         let mut shared = BTreeMap::new();
-        for sharing in namespaces.into_values().filter(|sharing| sharing.len() > 1) {
+        for mut sharing in namespaces.into_values().filter(|sharing| sharing.len() > 1) {
             let chain = self.add(direction.as_str(), |this, kind| {
-                this.shared_rules(&sharing, are_remote, direction, kind)
+                this.shared_rules(&mut sharing, are_remote, direction, kind)
             });
-            shared.extend(sharing.into_keys().map(|network| (network, chain.clone())));
+            for (network, sets) in sharing {
+                let chain = chain.clone();
+                shared.insert(network, Entrance { chain, sets });
+            }
         }
         shared
     }
@@ -336,24 +341,32 @@ impl<'a> Chains<'a> {
     /// policy is encoded once.
     fn shared_rules(
         &mut self,
-        sharing: &Sharing,
+        sharing: &mut Sharing<'_>,
         are_remote: bool,
         direction: Direction,
         kind: PacketKind,
     ) -> Vec<Rule> {
-        // The name does not depend on the addresses, so a further container changes no rule.
+        // Local containers and remote backends have separate chains, and so need separate sets.
         let set_stem = |selections: &[&Selection]| {
             let hash = hash(&(direction.as_str(), selections, are_remote));
             format!("selected-{hash}")
         };
+        let all = Vec::from_iter(sharing.keys().copied());
+        let mut add_set = |this: &mut Self, stem: &str, selections: &[&Selection]| {
+            let set = Set::addresses(kind.ip, []);
+            this.conditions.sets.insert(kind.ip.name(stem), set);
+            for selection in selections {
+                if let Some(stems) = sharing.get_mut(*selection) {
+                    stems.insert(stem.to_owned());
+                }
+            }
+        };
         let mut rules = vec![itself(kind.ip)];
 
-        let policies: BTreeSet<usize> = sharing.keys().flatten().copied().collect();
+        let policies: BTreeSet<usize> = all.iter().copied().flatten().copied().collect();
         for index in policies {
-            let selections: Vec<&Selection> = sharing
-                .keys()
-                .filter(|selection| selection.binary_search(&index).is_ok())
-                .collect();
+            let has_it = |selection: &&Selection| selection.binary_search(&index).is_ok();
+            let selections = Vec::from_iter(all.iter().copied().filter(has_it));
             let stem = set_stem(&selections);
             let set = kind.ip.name(&stem);
             let scope = Scope {
@@ -363,16 +376,16 @@ impl<'a> Chains<'a> {
             };
             let allowed = self.rules(&self.policies.policies[index], scope, None);
             if !allowed.is_empty() {
-                let addresses = selections.iter().flat_map(|selection| &sharing[*selection]);
-                add_addresses(&mut self.conditions.sets, &stem, kind.ip, addresses);
+                add_set(self, &stem, &selections);
                 rules.extend(allowed);
             }
         }
 
         // Each selection has a drop of its own, whose comment names its policies.
-        for (selection, addresses) in sharing {
+        for selection in all {
             let stem = set_stem(&[selection]);
-            let set = add_addresses(&mut self.conditions.sets, &stem, kind.ip, addresses);
+            add_set(self, &stem, &[selection]);
+            let set = kind.ip.name(&stem);
             let scope = Scope {
                 direction,
                 kind,

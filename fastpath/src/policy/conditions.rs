@@ -17,15 +17,29 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::net::IpAddr;
 
 use weft_nftables::{IpVersion, RuleBuilder, Set};
 use weft_policy::{Block, Direction, LINK_LOCAL, Peers, Policies, PortSet, Rule, ranges};
 
 use super::{End, PacketKind};
 
-/// The sets that hold the addresses of groups, by name, each with the indices of its endpoints.
-pub(super) type SetMembers = BTreeMap<String, BTreeSet<u32>>;
+/// The sets that hold the addresses of groups.
+#[derive(Debug, Default)]
+pub(super) struct Groups {
+    /// The indices of the endpoints in each, by its name without the IP version.
+    members: BTreeMap<String, BTreeSet<u32>>,
+    /// Whether any endpoint has an IPv6 address.
+    pub(super) has_ipv6: bool,
+}
+
+impl Groups {
+    /// Returns the names of the sets that have the addresses of any of these endpoints.
+    pub(super) fn sets_of(&self, endpoints: &[u32], ip: IpVersion) -> impl Iterator<Item = String> {
+        let all = self.members.iter();
+        let own = all.filter(|(_, members)| endpoints.iter().any(|at| members.contains(at)));
+        own.map(move |(stem, _)| ip.name(stem))
+    }
+}
 
 /// Some ports of one protocol, whose sets exist.
 struct PortMatch {
@@ -62,20 +76,20 @@ impl PortMatch {
 /// matches use.
 pub(super) struct Encoder<'a> {
     policies: &'a Policies,
-    /// Whether any endpoint has an IPv6 address.
-    ipv6: bool,
     /// The nftables sets created so far, by name.
     pub(super) sets: BTreeMap<String, Set>,
-    pub(super) members: SetMembers,
+    pub(super) groups: Groups,
 }
 
 impl<'a> Encoder<'a> {
     pub(super) fn new(policies: &'a Policies) -> Self {
         Self {
             policies,
-            ipv6: policies.has_ipv6(),
             sets: BTreeMap::new(),
-            members: SetMembers::new(),
+            groups: Groups {
+                members: BTreeMap::new(),
+                has_ipv6: policies.has_ipv6(),
+            },
         }
     }
 
@@ -137,21 +151,25 @@ impl<'a> Encoder<'a> {
     /// Adds a set with the addresses of the groups' members, and returns its name, which is derived
     /// from the selectors. Returns `None` for IPv6 if no endpoint has an IPv6 address.
     fn groups(&mut self, groups: &[usize], ip: IpVersion) -> Option<String> {
-        if ip == IpVersion::V6 && !self.ipv6 {
+        if ip == IpVersion::V6 && !self.groups.has_ipv6 {
             return None;
         }
         let policies = self.policies;
         let groups = groups.iter().filter_map(|at| policies.groups.get(*at));
         let names: BTreeSet<&str> = groups.clone().map(|group| group.name.as_str()).collect();
         let stem = format!("group-{}", hash(&names));
-        let members = self.members.entry(ip.name(&stem));
+        let members = self.groups.members.entry(stem.clone());
         let members =
             members.or_insert_with(|| groups.flat_map(|group| &group.members).copied().collect());
         let endpoints = members
             .iter()
             .filter_map(|at| policies.endpoints.get(*at as usize));
         let addresses = endpoints.flat_map(|endpoint| &endpoint.addresses);
-        Some(add_addresses(&mut self.sets, &stem, ip, addresses))
+        let name = ip.name(&stem);
+        self.sets
+            .entry(name.clone())
+            .or_insert_with(|| Set::addresses(ip, addresses));
+        Some(name)
     }
 
     /// Adds an interval set for `blocks` and returns its name, or `None` if they contain no address
@@ -193,20 +211,6 @@ impl<'a> Encoder<'a> {
             numbers,
         })
     }
-}
-
-/// Adds an address set for one IP version, unless the set already exists. Returns the set's full
-/// name.
-pub(super) fn add_addresses<'a>(
-    sets: &mut BTreeMap<String, Set>,
-    stem: &str,
-    ip: IpVersion,
-    addresses: impl IntoIterator<Item = &'a IpAddr>,
-) -> String {
-    let name = ip.name(stem);
-    sets.entry(name.clone())
-        .or_insert_with(|| Set::addresses(ip, addresses));
-    name
 }
 
 pub(super) fn hash(value: &impl Hash) -> String {

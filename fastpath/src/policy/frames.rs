@@ -23,57 +23,39 @@ use weft_nftables::ether_type::{ARP, IPV4, IPV6};
 use weft_nftables::field::{
     ARP_EXCESS, IIFNAME, IP_DADDR, IP_SADDR, IP6_DADDR, IP6_SADDR, OIFNAME,
 };
-use weft_nftables::{Element, IpVersion, Key, Rule, RuleBuilder, Set, Table};
-use weft_policy::Direction;
+use weft_nftables::{Element, Elements, IpVersion, Key, Rule, RuleBuilder, Set, Table};
+use weft_policy::Networks;
 use weft_problem::DropReason;
 
-use super::networks::{self, HostNetworks, Layout};
+use super::elements::Placed;
+use super::facts::{self, Needs};
+use super::networks::{self, Layout};
 use super::{Isolated, icmp};
 use crate::drops::{Blame, DropExt as _, with_counters};
 use crate::names::BridgeName;
 use crate::pipeline;
 
 const PORTS: &str = "ports";
-const SENDERS: &str = "senders";
+pub(super) const SENDERS: &str = "senders";
 const OTHERS: &str = "others";
+/// The sets of the addresses at which each port receives, and from which it may send.
+pub(super) const OWN: &str = "own";
+const SOURCES: &str = "sources";
 
 /// Builds the `bridge` table for the isolated containers and the private networks.
 pub(super) fn table(
     bridge: &BridgeName,
-    isolated: &[Isolated<'_>],
-    networks: &HostNetworks,
+    networks: &Networks,
+    needs: &Needs,
     layout: &Layout,
 ) -> Table {
-    let receivers = || {
-        isolated
-            .iter()
-            .filter(|one| one.is_enforced(Direction::Ingress))
-    };
-    let senders = isolated
-        .iter()
-        .filter(|one| one.is_enforced(Direction::Egress));
-    let others = || isolated.iter().flat_map(|one| &one.member.other_ports);
-    let receiver_ports = receivers().flat_map(Isolated::ports);
-    let other_ports = others().map(|port| &port.host_veth);
-
     let mut table = Table::default();
-    table.add_set(PORTS, Set::interfaces(receiver_ports));
-    table.add_set(SENDERS, Set::interfaces(senders.flat_map(Isolated::ports)));
-    table.add_set(OTHERS, Set::interfaces(other_ports));
+    for name in [PORTS, SENDERS, OTHERS] {
+        table.add_set(name, Set::new(Key::Interface, Elements::default()));
+    }
     for ip in IpVersion::ALL {
-        let own = receivers().flat_map(|one| one.ports().map(|port| (port, &one.member.addresses)));
-        let private = networks.private.iter();
-        let own = own.chain(private.map(|(name, port)| (name.as_str(), &port.addresses)));
-        table.add_set(ip.name("own"), with_addresses(ip, own));
-        // Allow all of a container's addresses on its secondary ports: replies to VIP clients
-        // follow the default route, but carry the container's Weft address as their source.
-        let sources = isolated.iter().flat_map(|one| {
-            one.member
-                .other_ports
-                .iter()
-                .map(|port| (port.host_veth.as_str(), &one.member.addresses))
-        });
-        table.add_set(ip.name("sources"), with_addresses(ip, sources));
+        table.add_set(ip.name(OWN), ports_with_addresses(ip));
+        table.add_set(ip.name(SOURCES), ports_with_addresses(ip));
     }
 
     let not_isolated = Rule::new("not isolated").oifname_not_in(PORTS);
@@ -85,28 +67,52 @@ pub(super) fn table(
     };
     let forward = forward(bridge, not_isolated);
     pipeline::POLICY_FRAMES.add_to(&mut table, forward);
-    if others().next().is_some() {
+    if facts::bridges(needs).next().is_some() {
         pipeline::POLICY_FRAMES_IN.add_to(&mut table, prerouting());
     }
     with_counters(table)
 }
 
-/// Builds a set of (bridge port name, IP address) pairs for one IP version.
-pub(super) fn with_addresses<'a>(
-    ip: IpVersion,
-    ports: impl Iterator<Item = (&'a str, &'a BTreeSet<IpAddr>)>,
-) -> Set {
-    let pairs = ports.flat_map(|(port, addresses)| {
-        let addresses = addresses
-            .iter()
-            .filter(move |address| IpVersion::of(**address) == ip);
-        addresses.map(move |address| Element::InterfaceAddress(port.into(), *address))
-    });
+/// Adds the elements of an isolated container.
+pub(super) fn place(isolated: &Isolated<'_>, placed: &mut Placed) {
+    let addresses = &isolated.member.addresses;
+    for port in isolated.ports() {
+        if isolated.ingress {
+            placed.frames(PORTS, Element::Interface(port.into()));
+            place_addresses(OWN, port, addresses, placed);
+        }
+        if isolated.egress {
+            placed.frames(SENDERS, Element::Interface(port.into()));
+        }
+    }
+    for port in &isolated.member.other_ports {
+        placed.frames(OTHERS, Element::Interface(port.host_veth.as_str().into()));
+        // Allow all of a container's addresses on its secondary ports: replies to VIP clients
+        // follow the default route, but carry the container's Weft address as their source.
+        place_addresses(SOURCES, &port.host_veth, addresses, placed);
+    }
+}
+
+/// Adds a port with each of its addresses to the sets with this stem.
+pub(super) fn place_addresses(
+    stem: &str,
+    port: &str,
+    addresses: &BTreeSet<IpAddr>,
+    placed: &mut Placed,
+) {
+    for &address in addresses {
+        let element = Element::InterfaceAddress(port.into(), address);
+        placed.frames(IpVersion::of(address).name(stem), element);
+    }
+}
+
+/// Returns an empty set of (interface name, IP address) pairs.
+pub(super) fn ports_with_addresses(ip: IpVersion) -> Set {
     let key = match ip {
         IpVersion::V4 => Key::InterfaceIpv4,
         IpVersion::V6 => Key::InterfaceIpv6,
     };
-    Set::new(key, pairs.collect())
+    Set::new(key, Elements::default())
 }
 
 fn forward(bridge: &BridgeName, not_isolated: Rule) -> Vec<Rule> {

@@ -23,11 +23,11 @@ use crate::pipeline;
 
 const PERMITS: &str = "permits";
 
-/// Builds the part. `wanted` has the addresses of each container by its host veth, `isolated` the
-/// host veths of the containers that need rules, and `found` is the part in the kernel.
+/// Builds the part. `wanted` has the addresses of each container by its host veth, `needs_rules`
+/// tells that of a container, and `found` is the part in the kernel.
 pub(super) fn part(
     wanted: &BTreeMap<String, BTreeSet<IpAddr>>,
-    isolated: &BTreeSet<String>,
+    needs_rules: impl Fn(&str) -> bool,
     grant: Grant,
     found: Option<&Table>,
 ) -> Table {
@@ -42,8 +42,8 @@ pub(super) fn part(
     for (port, own) in wanted {
         let may_add = match grant {
             Grant::Nothing => false,
-            Grant::Unrestricted => !isolated.contains(port),
-            Grant::OnlyUnrestricted if isolated.contains(port) => continue,
+            Grant::Unrestricted => !needs_rules(port),
+            Grant::OnlyUnrestricted if needs_rules(port) => continue,
             Grant::OnlyUnrestricted | Grant::All => true,
         };
         addresses.extend(
@@ -104,7 +104,7 @@ mod tests {
         let mut write = |containers: &[u8], grant| {
             let own = |last: &u8| (last.to_string(), [IpAddr::from([172, 18, 0, *last])].into());
             let wanted = containers.iter().map(own).collect();
-            let part = part(&wanted, &["5".to_owned()].into(), grant, kernel.as_ref());
+            let part = part(&wanted, |port| port == "5", grant, kernel.as_ref());
             kernel.insert(part).sets["permits-4"]
                 .elements
                 .iter()

@@ -9,14 +9,15 @@
 //! them from the host's address on a Docker bridge. So the host is not exempt at a container's
 //! addresses on other bridges.
 
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::Ipv6Addr;
 
 use weft_nftables::protocol::{TCP, UDP};
-use weft_nftables::{Chain, IpVersion, Rule, Table, state};
+use weft_nftables::{Chain, Element, IpVersion, Rule, Set, Table, state};
 use weft_policy::{DNS_ADDRESS, Direction};
 use weft_problem::DropReason;
 
-use super::conditions::add_addresses;
+use super::elements::Placed;
+use super::facts::{self, Need, Needs};
 use super::{EVALUATE, End, Isolated, icmp, midstream};
 use crate::drops::{Blame, DropExt as _};
 use crate::names::GROUP;
@@ -30,24 +31,36 @@ const DNS_PORT: u16 = 53;
 
 /// Adds the chains of the input hook that the containers need. Returns the rules for the chain
 /// `output`.
-pub(super) fn add_to(table: &mut Table, isolated: &[Isolated<'_>]) -> Vec<Rule> {
-    let mut output = add_other_bridges(table, isolated);
-    output.extend(add_egress(table, isolated));
+pub(super) fn add_to(table: &mut Table, needs: &Needs) -> Vec<Rule> {
+    let mut output = add_other_bridges(table, needs);
+    output.extend(add_egress(table, needs));
     output
 }
 
-fn add_other_bridges(table: &mut Table, isolated: &[Isolated<'_>]) -> Vec<Rule> {
-    let ports = isolated
-        .iter()
-        .flat_map(|container| &container.member.other_ports);
-    let addresses: Vec<IpAddr> = ports.flat_map(|port| &port.addresses).copied().collect();
-    if addresses.is_empty() {
+/// Adds the elements of an isolated container.
+pub(super) fn place(isolated: &Isolated<'_>, placed: &mut Placed) {
+    let mut add = |set, address| {
+        placed.packets(IpVersion::of(address).name(set), Element::Address(address));
+    };
+    for alias in isolated.member.aliases() {
+        add(SECONDARY, alias);
+    }
+    if isolated.egress {
+        for address in &isolated.member.addresses {
+            add(RESTRICTED, *address);
+        }
+    }
+}
+
+fn add_other_bridges(table: &mut Table, needs: &Needs) -> Vec<Rule> {
+    if !needs.contains(&Need::IsolatedAlias) {
         return Vec::new();
     }
     let mut input = Vec::new();
     let mut output = Vec::new();
     for ip in IpVersion::ALL {
-        let set = add_addresses(&mut table.sets, SECONDARY, ip, &addresses);
+        let set = ip.name(SECONDARY);
+        table.add_set(&set, Set::addresses(ip, []));
         let rule = || Rule::new("on another bridge").nfproto(ip);
         input.push(rule().ip_saddr_in(ip, &set).goto(EVALUATE));
         output.push(rule().ip_daddr_in(ip, &set).goto(EVALUATE));
@@ -56,20 +69,15 @@ fn add_other_bridges(table: &mut Table, isolated: &[Isolated<'_>]) -> Vec<Rule> 
     output
 }
 
-fn add_egress(table: &mut Table, isolated: &[Isolated<'_>]) -> Option<Rule> {
-    let restricted: Vec<_> = isolated
-        .iter()
-        .filter(|container| container.is_enforced(Direction::Egress))
-        .map(|container| container.member)
-        .collect();
-    if restricted.is_empty() {
+fn add_egress(table: &mut Table, needs: &Needs) -> Option<Rule> {
+    if facts::classes(needs).all(|class| class.direction != Direction::Egress) {
         return None;
     }
 
     let mut input = Vec::new();
     for ip in IpVersion::ALL {
-        let addresses = restricted.iter().flat_map(|member| &member.addresses);
-        let set = add_addresses(&mut table.sets, RESTRICTED, ip, addresses);
+        let set = ip.name(RESTRICTED);
+        table.add_set(&set, Set::addresses(ip, []));
         input.push(
             Rule::new("restricted egress")
                 .nfproto(ip)
@@ -86,11 +94,11 @@ fn add_egress(table: &mut Table, isolated: &[Isolated<'_>]) -> Option<Rule> {
             .goto(EGRESS),
     );
 
-    if restricted.iter().all(|one| one.other_ports.is_empty()) {
+    if needs.contains(&Need::EgressByOtherBridge) {
+        pipeline::POLICY_TO_HOST.add_to(table, input);
+    } else {
         let from_bridge = Rule::new("from a container").iifgroup(GROUP);
         pipeline::POLICY_TO_HOST.add_for(table, [from_bridge], input);
-    } else {
-        pipeline::POLICY_TO_HOST.add_to(table, input);
     }
     table.add_chain(EGRESS, Chain::regular(egress()));
     table.add_chain(PICKUP, Chain::regular(midstream::label_rules()));

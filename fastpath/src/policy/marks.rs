@@ -42,9 +42,8 @@ impl Marks {
     }
 
     /// Returns the table with the caching rules added, using the latest mark.
-    pub(super) fn add_to(&self, table: &Table, bridge: &BridgeName) -> Table {
+    pub(super) fn add_to(&self, mut table: Table, bridge: &BridgeName) -> Table {
         let mark = self.latest();
-        let mut table = table.clone();
         table.add_set(CURRENT, current(mark));
         let forward = forward(&table.chains[POLICY_FORWARD.chain()], bridge, mark);
         POLICY_FORWARD.add_to(&mut table, forward);

@@ -8,22 +8,23 @@
 //! copy at its port. Only the receiver's host can keep it from a container of the shared network.
 //! Such a host therefore has those rules too, but needs no others.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::sync::Arc;
 
 use ipnet::IpNet;
 use weft_nftables::ether_type::{ARP, IPV4, IPV6};
 use weft_nftables::field::OIFNAME;
 use weft_nftables::{
-    Chain, Element, Elements, IpVersion, Name, Rule, RuleBuilder, Set, Table, status,
+    Chain, Element, Elements, IpVersion, Key, Rule, RuleBuilder, Set, Table, status,
 };
 use weft_policy::{Block, Direction, Membership, Networks, ranges};
 use weft_problem::DropReason;
 
 use super::conditions::hash;
-use super::frames::is_neither_ip_nor_arp;
-use super::{End, Enforcement, PacketKind, denied};
+use super::elements::Placed;
+use super::facts::{Need, Needs, PrivatePort};
+use super::frames::{self, is_neither_ip_nor_arp};
+use super::{End, PacketKind, denied};
 use crate::drops::{Blame, DropExt as _};
 use crate::names::BridgeName;
 
@@ -33,7 +34,7 @@ const HOSTS: &str = "hosts";
 const OVERLAY: &str = "overlay";
 /// The overlay and the routed subnets.
 const STRANGERS: &str = "strangers";
-const PRIVATE: &str = "private";
+pub(super) const PRIVATE: &str = "private";
 const GROUPS: &str = "groups";
 const SENDERS: &str = "senders";
 
@@ -43,57 +44,57 @@ const GROUP_ADDRESSES: [IpNet; 2] = [
     IpNet::new_assert(IpAddr::V6(Ipv6Addr::new(0xff00, 0, 0, 0, 0, 0, 0, 0)), 8),
 ];
 
-/// The networks of the cluster, and this host's part in them.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct HostNetworks {
-    /// Who is on which network. It is empty unless one of them is private.
-    pub cluster: Networks,
-    /// The local containers on private networks, by host veth.
-    pub private: BTreeMap<String, PrivatePort>,
-    /// Whether a local container is on the shared network.
-    pub has_shared: bool,
-}
-
-/// A local container's port on a private network.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PrivatePort {
-    /// Its addresses, including the link-local one.
-    pub addresses: BTreeSet<IpAddr>,
-    /// Its networks.
-    pub membership: Arc<Membership>,
-}
-
 /// Decides which sets have the address of a container.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Debug, Default)]
 pub(super) struct Layout {
     /// The hash of each network that has sets here, by its name.
     hashes: BTreeMap<String, String>,
     has_shared: bool,
 }
 
-/// The networks to which a port is kept in one direction.
-#[derive(PartialEq, Eq, PartialOrd, Ord, Hash)]
-struct Reach<'a> {
-    hashes: Vec<&'a str>,
+/// The networks to which a port is kept in one direction. Ports with the same share their chains.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Reach {
+    direction: Direction,
+    hashes: Vec<String>,
     /// Whether it is also kept from what lies outside the overlay.
     is_internal: bool,
 }
 
-/// The elements for one address, each with the name of its set.
-#[derive(Default, PartialEq, Eq)]
-struct Placed {
-    packets: Vec<(String, Element)>,
-    frames: Vec<(String, Element)>,
+impl Reach {
+    /// Returns one for each direction in which a port is kept to its networks.
+    pub(super) fn of(member: &Membership) -> impl Iterator<Item = Self> {
+        let ingress = Self {
+            direction: Direction::Ingress,
+            hashes: vec![hash(&member.network)],
+            is_internal: false,
+        };
+        let egress = member.is_confined.then(|| Self {
+            direction: Direction::Egress,
+            hashes: member.networks.iter().map(hash).collect(),
+            is_internal: member.is_internal,
+        });
+        egress.into_iter().chain([ingress])
+    }
+
+    /// Returns the name of its chains, without the suffix for the kind of packet.
+    fn chain(&self) -> String {
+        let hash = hash(&(&self.hashes, self.is_internal));
+        format!("{}-{hash}", map(self.direction))
+    }
 }
 
 impl Layout {
-    pub(super) fn new(networks: &HostNetworks) -> Self {
-        let ports = networks.private.values();
-        let names: BTreeSet<&String> = ports.flat_map(|port| &port.membership.networks).collect();
-        let hashes = names.into_iter().map(|name| (name.clone(), hash(name)));
+    pub(super) fn new(needs: &Needs) -> Self {
+        let mut hashes = BTreeMap::new();
+        for need in needs {
+            if let Need::Network(name) = need {
+                hashes.insert(name.clone(), hash(name));
+            }
+        }
         Self {
-            hashes: hashes.collect(),
-            has_shared: networks.has_shared && networks.cluster.has_private(),
+            hashes,
+            has_shared: needs.contains(&Need::Shared),
         }
     }
 
@@ -107,51 +108,47 @@ impl Layout {
         self.has_packets() || self.has_shared
     }
 
-    fn place(&self, address: IpAddr, member: &Membership) -> Placed {
+    /// Adds the elements for an address of a container on any host.
+    pub(super) fn place(&self, address: IpAddr, member: &Membership, placed: &mut Placed) {
         let ip = IpVersion::of(address);
-        let element = || Element::Address(address);
-        let mut placed = Placed::default();
         let hashes = member.networks.iter();
         for hash in hashes.filter_map(|name| self.hashes.get(name)) {
-            placed.packets.push((clients(hash, ip), element()));
+            placed.packets(clients(hash, ip), Element::Address(address));
         }
         if let Some(hash) = self.hashes.get(&member.network) {
-            placed.packets.push((servers(hash, ip), element()));
+            placed.packets(servers(hash, ip), Element::Address(address));
             let chain = Element::Chain(address, receivers(hash).into());
-            placed.frames.push((ip.name(SENDERS), chain));
+            placed.frames(ip.name(SENDERS), chain);
         }
         if member.is_private && self.has_shared {
-            placed.frames.push((ip.name(PRIVATE), element()));
+            placed.frames(ip.name(PRIVATE), Element::Address(address));
         }
-        placed
     }
 
-    /// Writes the addresses of all containers into the sets of the tables.
-    pub(super) fn fill(
-        &self,
-        networks: &Networks,
-        mut packets: Option<&mut Table>,
-        frames: &mut Table,
-    ) {
-        for (address, member) in &networks.members {
-            let placed = self.place(*address, member);
-            if let Some(packets) = &mut packets {
-                edit(packets, placed.packets, Elements::insert);
-            }
-            edit(frames, placed.frames, Elements::insert);
+    /// Adds the elements of a local port on a private network.
+    pub(super) fn place_port(&self, host_veth: &str, port: &PrivatePort, placed: &mut Placed) {
+        for reach in Reach::of(&port.membership) {
+            let map = map(reach.direction);
+            PacketKind::place_jumps(&map, &reach.chain(), &port.addresses, placed);
         }
+        let interface = || Element::Interface(host_veth.into());
+        placed.frames(PRIVATE, interface());
+        if let Some(hash) = self.hashes.get(&port.membership.network) {
+            placed.frames(ports(hash), interface());
+        }
+        frames::place_addresses(frames::OWN, host_veth, &port.addresses, placed);
     }
 
     /// Adds the maps, chains and sets of the `inet` table.
-    pub(super) fn add_to_packets(&self, table: &mut Table, networks: &HostNetworks) {
-        let overlay = networks.cluster.overlay();
-        let subnets = networks.cluster.subnets.iter().map(|net| Block {
+    pub(super) fn add_to_packets(&self, table: &mut Table, networks: &Networks, needs: &Needs) {
+        let overlay = networks.overlay();
+        let subnets = networks.subnets.iter().map(|net| Block {
             net: *net,
             except: Vec::new(),
         });
         let strangers = Vec::from_iter(overlay.iter().cloned().chain(subnets));
         for ip in IpVersion::ALL {
-            table.add_set(ip.name(HOSTS), Set::addresses(ip, &networks.cluster.hosts));
+            table.add_set(ip.name(HOSTS), Set::addresses(ip, &networks.hosts));
             table.add_set(ip.name(OVERLAY), intervals(&overlay, ip));
             table.add_set(ip.name(STRANGERS), intervals(&strangers, ip));
             for hash in self.hashes.values() {
@@ -161,32 +158,17 @@ impl Layout {
         }
 
         for direction in Direction::ALL {
-            // Containers that may connect to the same networks share their chains.
-            let mut sharing = BTreeMap::<Reach<'_>, Vec<IpAddr>>::new();
-            for port in networks.private.values() {
-                if let Some(reach) = self.reach(&port.membership, direction) {
-                    sharing.entry(reach).or_default().extend(&port.addresses);
+            let mut reaches = Vec::new();
+            for need in needs {
+                if let Need::Reach(reach) = need
+                    && reach.direction == direction
+                {
+                    reaches.push(reach);
                 }
             }
             for kind in PacketKind::ALL {
-                add_chains(table, &sharing, direction, kind);
+                add_chains(table, &reaches, direction, kind);
             }
-        }
-    }
-
-    /// Returns the networks to which a port is kept; `None` if it is not.
-    fn reach(&self, member: &Membership, direction: Direction) -> Option<Reach<'_>> {
-        let hash = |name| self.hashes.get(name).map(String::as_str);
-        match direction {
-            Direction::Ingress => Some(Reach {
-                hashes: Vec::from_iter(hash(&member.network)),
-                is_internal: false,
-            }),
-            Direction::Egress if member.is_confined => Some(Reach {
-                hashes: member.networks.iter().filter_map(hash).collect(),
-                is_internal: member.is_internal,
-            }),
-            Direction::Egress => None,
         }
     }
 
@@ -194,10 +176,10 @@ impl Layout {
     pub(super) fn add_to_frames(
         &self,
         table: &mut Table,
-        networks: &HostNetworks,
+        networks: &Networks,
         bridge: &BridgeName,
     ) {
-        let subnets = networks.cluster.ranges.iter();
+        let subnets = networks.ranges.iter();
         let broadcasts = subnets
             .filter(|net| net.addr().is_ipv4())
             .map(|net| IpNet::from(net.broadcast()));
@@ -206,71 +188,28 @@ impl Layout {
             net,
             except: Vec::new(),
         }));
-        let hosts = networks.cluster.hosts.iter().filter(|_| self.has_packets());
+        let hosts = networks.hosts.iter().filter(|_| self.has_packets());
         for ip in IpVersion::ALL {
             table.add_set(ip.name(GROUPS), intervals(&groups, ip));
-            table.add_set(ip.name(OVERLAY), intervals(&networks.cluster.overlay(), ip));
+            table.add_set(ip.name(OVERLAY), intervals(&networks.overlay(), ip));
             table.add_set(ip.name(HOSTS), Set::addresses(ip, hosts.clone()));
             table.add_set(ip.name(PRIVATE), Set::addresses(ip, []));
             table.add_set(ip.name(SENDERS), Set::chains(ip.key(), Elements::default()));
         }
-        table.add_set(PRIVATE, Set::interfaces(networks.private.keys()));
-
-        let mut ports = BTreeMap::<&str, Vec<&String>>::new();
-        for (host_veth, port) in &networks.private {
-            let network = &port.membership.network;
-            ports.entry(network).or_default().push(host_veth);
-        }
-        for (name, hash) in &self.hashes {
-            let set = format!("ports-{hash}");
-            let rule = Rule::new("on its network").oifname_in(&set).accept();
-            table.add_chain(receivers(hash), Chain::regular([rule]));
-            let own = ports.remove(name.as_str()).unwrap_or_default();
-            table.add_set(set, Set::interfaces(own));
+        let interfaces = || Set::new(Key::Interface, Elements::default());
+        table.add_set(PRIVATE, interfaces());
+        for hash in self.hashes.values() {
+            let rule = Rule::new("on its network").oifname_in(&ports(hash));
+            table.add_chain(receivers(hash), Chain::regular([rule.accept()]));
+            table.add_set(ports(hash), interfaces());
         }
         table.add_chain(FRAMES, Chain::regular(frame_rules(bridge)));
-    }
-}
-
-impl Enforcement {
-    /// Updates the sets for the address of a remote container, whose networks have changed from
-    /// `before` to `after`. Returns how many elements have changed.
-    pub fn move_member(
-        self: &mut Arc<Self>,
-        address: IpAddr,
-        before: Option<&Membership>,
-        after: Option<&Membership>,
-    ) -> usize {
-        let [old, new] = [before, after].map(|member| {
-            member.map_or_else(Placed::default, |one| self.layout.place(address, one))
-        });
-        if old == new {
-            return 0;
-        }
-        let count = old.packets.len() + old.frames.len() + new.packets.len() + new.frames.len();
-        let this = Arc::make_mut(self);
-        for (table, old, new) in [
-            (&mut this.packets, old.packets, new.packets),
-            (&mut this.frames, old.frames, new.frames),
-        ] {
-            if let Some(table) = table {
-                edit(table, old, |elements, element| elements.remove(&element));
-                edit(table, new, Elements::insert);
-            }
-        }
-        count
     }
 }
 
 /// Returns the name of the verdict map, without the suffix for the kind of packet.
 pub(super) fn map(direction: Direction) -> String {
     format!("network-{}", direction.as_str())
-}
-
-/// Whether a set of the `inet` table belongs to this module.
-pub(super) fn has_set(name: &str) -> bool {
-    let stem = name.split('-').next();
-    matches!(stem, Some("network" | "clients" | "servers" | HOSTS))
 }
 
 fn clients(hash: &str, ip: IpVersion) -> String {
@@ -285,26 +224,16 @@ fn receivers(hash: &str) -> String {
     format!("network-{hash}")
 }
 
+fn ports(hash: &str) -> String {
+    format!("ports-{hash}")
+}
+
 fn intervals(blocks: &[Block], ip: IpVersion) -> Set {
     Set::ranges(ip.key(), &ranges(blocks.iter(), ip == IpVersion::V4))
 }
 
-fn edit(table: &mut Table, elements: Vec<(String, Element)>, change: fn(&mut Elements, Element)) {
-    for (name, element) in elements {
-        if let Some(set) = table.sets.get_mut(&name) {
-            change(&mut set.elements, element);
-        }
-    }
-}
-
-/// Adds the map and the chains for one direction and kind of packet. `sharing` has the local
-/// addresses, by the networks to which they are kept.
-fn add_chains(
-    table: &mut Table,
-    sharing: &BTreeMap<Reach<'_>, Vec<IpAddr>>,
-    direction: Direction,
-    kind: PacketKind,
-) {
+/// Adds the map and the chains for one direction and kind of packet.
+fn add_chains(table: &mut Table, reaches: &[&Reach], direction: Direction, kind: PacketKind) {
     let ip = kind.ip;
     let other = kind.address(End::peer(direction));
     let rule = |comment: &str| Rule::new(comment).nfproto(ip);
@@ -326,7 +255,7 @@ fn add_chains(
     table.add_chain(&foreign, Chain::regular(rules));
 
     let internal = kind.name(&format!("internal-{}", direction.as_str()));
-    if sharing.keys().any(|reach| reach.is_internal) {
+    if reaches.iter().any(|reach| reach.is_internal) {
         // `br_netfilter` gives this type to every unicast frame.
         let outward = denial().pkttype_host().not_in_set(other, &ip.name(HOSTS));
         let rules = [
@@ -341,9 +270,7 @@ fn add_chains(
         Direction::Ingress => clients,
         Direction::Egress => servers,
     };
-    let mut chains = BTreeMap::new();
-    for (reach, addresses) in sharing {
-        let name = kind.name(&format!("{}-{}", map(direction), hash(reach)));
+    for reach in reaches {
         let next = if reach.is_internal {
             &internal
         } else {
@@ -357,18 +284,11 @@ fn add_chains(
         }
         let rules = sets.map(|set| rule("on its network").in_set(other, &set).return_());
         let rules = rules.chain([stranger.goto(next)]);
-        table.add_chain(&name, Chain::regular(Vec::from_iter(rules)));
-        let own = addresses.iter().filter(|own| IpVersion::of(**own) == ip);
-        let name = Name::from(name);
-        chains.extend(own.map(|own| (*own, name.clone())));
+        let chain = Chain::regular(Vec::from_iter(rules));
+        table.add_chain(kind.name(&reach.chain()), chain);
     }
-    let elements = chains
-        .into_iter()
-        .map(|(address, chain)| Element::Chain(address, chain));
-    table.add_set(
-        kind.name(&map(direction)),
-        Set::chains(ip.key(), elements.collect()),
-    );
+    let jumps = Set::chains(ip.key(), Elements::default());
+    table.add_set(kind.name(&map(direction)), jumps);
 }
 
 fn frame_rules(bridge: &BridgeName) -> Vec<Rule> {

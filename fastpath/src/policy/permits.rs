@@ -169,11 +169,11 @@ pub(crate) fn opens(changes: &[TableChange], port: &str) -> bool {
     })
 }
 
-/// Builds the part. `isolated` are the host veths of the containers that need rules, and `found` is
-/// the part in the kernel.
+/// Builds the part. `needs_rules` tells that of a container by its host veth, and `found` is the
+/// part in the kernel.
 pub(super) fn table(
     wanted: &Permits,
-    isolated: &BTreeSet<String>,
+    needs_rules: impl Fn(&str) -> bool,
     grant: Grant,
     bridge: &BridgeName,
     found: Option<&Table>,
@@ -181,12 +181,12 @@ pub(super) fn table(
     let mut permits = match grant {
         Grant::Nothing => wanted.limited(found, |_| false),
         Grant::Unrestricted | Grant::OnlyUnrestricted => {
-            wanted.limited(found, |port| !isolated.contains(port))
+            wanted.limited(found, |port| !needs_rules(port))
         }
         Grant::All => return wanted.table(bridge),
     };
     if grant == Grant::OnlyUnrestricted {
-        permits.ports.retain(|port| !isolated.contains(port));
+        permits.ports.retain(|port| !needs_rules(port));
     }
     permits.table(bridge)
 }
@@ -209,8 +209,8 @@ mod tests {
                 stamp: Some(7),
                 ..Permits::default()
             };
-            let isolated = names(&["isolated"]);
-            let part = table(&wanted, &isolated, grant, &bridge, kernel.as_ref());
+            let isolated = |port: &str| port == "isolated";
+            let part = table(&wanted, isolated, grant, &bridge, kernel.as_ref());
             let sets = &kernel.insert(part).sets;
             (
                 sets[PERMITS].elements.iter().count(),

@@ -58,24 +58,34 @@ impl SecondaryInterfaces {
     /// Returns the port on Docker's gateway bridge of the container with this host veth, and its
     /// MAC address there.
     pub fn gateway_port(&self, host_veth: &str) -> Option<(&BridgePort, MacAddr)> {
-        self.containers
-            .get(host_veth)?
-            .iter()
-            .find_map(|interface| match interface {
-                SecondaryInterface::Bridged(port) => Some((port, port.pinned_mac?)),
-                SecondaryInterface::Weft(_) | SecondaryInterface::Unenforced(_) => None,
-            })
+        let all = self.containers.get(host_veth)?.iter();
+        let mut ports = all.filter_map(SecondaryInterface::bridge_port);
+        ports.find_map(|port| Some((port, port.pinned_mac?)))
     }
 
     /// Returns the addresses of all containers on other programs' bridges.
     pub fn addresses(&self) -> BTreeSet<IpAddr> {
-        let mut addresses = BTreeSet::new();
-        for interface in self.containers.values().flatten() {
-            if let SecondaryInterface::Bridged(port) = interface {
-                addresses.extend(&port.addresses);
+        let ports = self.ports();
+        ports.flat_map(|port| &port.addresses).copied().collect()
+    }
+
+    /// Returns the addresses that more than one port claims.
+    pub fn disputed_addresses(&self) -> BTreeSet<IpAddr> {
+        let mut claimants = BTreeMap::new();
+        let mut disputed = BTreeSet::new();
+        for port in self.ports() {
+            for address in &port.addresses {
+                if *claimants.entry(address).or_insert(&port.host_veth) != &port.host_veth {
+                    disputed.insert(*address);
+                }
             }
         }
-        addresses
+        disputed
+    }
+
+    fn ports(&self) -> impl Iterator<Item = &BridgePort> {
+        let all = self.containers.values().flatten();
+        all.filter_map(SecondaryInterface::bridge_port)
     }
 }
 
@@ -91,6 +101,16 @@ pub enum SecondaryInterface {
     /// An interface on which policies cannot be enforced. The text names the interface and the
     /// reason.
     Unenforced(String),
+}
+
+impl SecondaryInterface {
+    /// Returns its port, if it is on a bridge on which policies can be enforced.
+    pub fn bridge_port(&self) -> Option<&BridgePort> {
+        match self {
+            Self::Bridged(port) => Some(port),
+            Self::Weft(_) | Self::Unenforced(_) => None,
+        }
+    }
 }
 
 /// A container's port on another program's bridge.

@@ -1,12 +1,14 @@
 //! Tests the nftables changes when containers and policies change. `weft-tests` checks what the
 //! rules allow.
 
+use std::collections::BTreeMap;
+
+use proptest::prelude::*;
 use serde_json::{Value, json};
 use weft_nftables::{Expression, TableChange, TableState};
-use weft_policy::{Kind, Object, Objects, Pod, labels};
+use weft_policy::{Kind, Networks, Object, Objects, Pod, labels};
 
 use super::*;
-use crate::pipeline::Stage;
 
 thread_local! {
     /// Each test is one router.
@@ -34,36 +36,37 @@ fn objects(count: u8, policies: &[(&str, Value)]) -> Objects {
     }
 }
 
-/// Returns the enforcement for a host that runs the containers in `here`.
-fn enforcement(objects: &Objects, here: &[u8]) -> Enforcement {
-    let member = |at: &u8| {
-        let addresses = [[10, 0, 0, *at].into()].into();
-        (
-            format!("wv{at}"),
-            Member {
-                other_ports: Vec::new(),
-                addresses,
-                endpoints: vec![u32::from(*at) - 1],
-            },
-        )
-    };
-    let members = here.iter().map(member).collect();
-    Enforcement::new(
+fn member(at: u8) -> Member {
+    Member {
+        addresses: [[10, 0, 0, at].into()].into(),
+        other_ports: Vec::new(),
+        endpoints: vec![u32::from(at) - 1],
+    }
+}
+
+fn local(at: u8) -> Fact {
+    Fact::Local(format!("wv{at}"), member(at))
+}
+
+fn compile(objects: &Objects, facts: &[Fact]) -> Compiler {
+    Compiler::new(
         &BridgeName::default(),
-        &HostNetworks::default(),
+        &Networks::default(),
         &objects.resolve(),
-        &members,
-        &[],
+        facts,
         &MARKS.with(Marks::clone),
     )
 }
 
+/// Returns the enforcement for a host that runs the containers in `here`.
+fn enforcement(objects: &Objects, here: &[u8]) -> Enforcement {
+    let facts = Vec::from_iter(here.iter().copied().map(local));
+    compile(objects, &facts).enforcement().clone()
+}
+
 fn plan(wanted: &Enforcement, stage: Stage, found: Option<&Table>) -> Vec<TableChange> {
-    let part = match stage == pipeline::POLICY_FORWARD {
-        true => wanted.packets_part(found),
-        false => wanted.frames_part(),
-    };
-    ruleset::plan(stage.table, vec![(stage, part)], found)
+    let part = wanted.rules(stage).map(|rules| rules.whole(found));
+    ruleset::plan(stage.table, vec![(stage, part)], Table::default(), found)
 }
 
 /// Applies the plan to a model of the kernel, and returns it as text, without the version bump that
@@ -219,28 +222,15 @@ fn a_remote_backend_is_enforced_even_if_local_containers_share_a_chain() {
     let rules: Vec<Value> = (1..=20)
         .map(|port| json!({"ports": [{"port": port}]}))
         .collect();
-    let policies = objects(
+    let objects = objects(
         3,
         &[
             ("all", json!({"ingress": rules})),
             ("own", isolate("even", "none")),
         ],
-    )
-    .resolve();
-    let member = |at: u8| Member {
-        addresses: [[10, 0, 0, at].into()].into(),
-        other_ports: Vec::new(),
-        endpoints: vec![u32::from(at) - 1],
-    };
-    let here = [1, 2].map(|at| (format!("wv{at}"), member(at))).into();
-    let enforcement = Enforcement::new(
-        &BridgeName::default(),
-        &HostNetworks::default(),
-        &policies,
-        &here,
-        &[member(3)],
-        &Marks::new(1),
     );
+    let compiler = compile(&objects, &[local(1), local(2), Fact::Backend(member(3))]);
+    let enforcement = compiler.enforcement();
     let table = enforcement.packets_to_write().unwrap();
     let chain_of = |at: u8| {
         let name = table.sets["ingress-4-to"]
@@ -265,4 +255,47 @@ fn a_remote_backend_is_enforced_even_if_local_containers_share_a_chain() {
             .any(|one| matches!(one, Expression::In(_))),
         "{last:?}"
     );
+}
+
+proptest! {
+    /// Two ports may have the same address with different policies, and so compete for one element
+    /// of a map.
+    #[test]
+    fn patches_lead_to_the_tables_of_a_new_compilation(
+        toggles in prop::collection::vec((0..6_u8, 1..=4_u8, 0..4_u32), 1..30),
+    ) {
+        let policies = [("odd", isolate("odd", "even")), ("even", isolate("even", "odd"))];
+        let objects = objects(4, &policies);
+        let mut facts = BTreeMap::from([(6, local(1)), (7, local(2))]);
+        let all = |facts: &BTreeMap<u8, Fact>| Vec::from_iter(facts.values().cloned());
+        let mut compiler = compile(&objects, &all(&facts));
+        let mut found = <[TableState; 2]>::default();
+        step(&mut found, compiler.enforcement());
+
+        for (port, address, endpoint) in toggles {
+            let member = Member { endpoints: vec![endpoint], ..member(address) };
+            let before = facts.remove(&port);
+            let after = before.is_none().then(|| Fact::Local(format!("port{port}"), member));
+            facts.extend(after.clone().map(|fact| (port, fact)));
+            let written = compiler.enforcement().clone();
+            prop_assert!(compiler.update(before.as_slice(), after.as_slice()).is_some());
+            let wanted = compiler.enforcement();
+            let afresh = compile(&objects, &all(&facts));
+            prop_assert_eq!(wanted, afresh.enforcement());
+
+            let mark = |found: &[TableState]| found[0].table.as_ref().unwrap().sets["current"].clone();
+            let old_mark = mark(&found);
+            let stages = [pipeline::POLICY_FORWARD, pipeline::POLICY_FRAMES];
+            for (stage, state) in stages.into_iter().zip(&mut found) {
+                let [new, old] = [wanted, &written].map(|all| all.rules(stage).unwrap());
+                let table = state.table.as_ref();
+                let patch = ruleset::layer(stage, new.patch(old, table).unwrap());
+                for change in ruleset::plan(stage.table, Vec::new(), patch, table) {
+                    state.after(&change);
+                }
+                prop_assert_eq!(plan(wanted, stage, state.table.as_ref()), []);
+            }
+            prop_assert_eq!(old_mark != mark(&found), wanted.packets != written.packets);
+        }
+    }
 }

@@ -14,12 +14,12 @@ use serde_json::json;
 use weft_fastpath::nat::{HostPort, NatTarget, Protocol, PublishedPort};
 use weft_fastpath::vip::{Backend, Egress, Frontend, VipOwner};
 use weft_fastpath::{
-    BridgeName, Component, Enforcement, Filter, Grant, Hidden, HostNetworks, HostRules, Inbound,
+    BridgeName, Compiler, Component, Enforcement, Fact, Filter, Grant, Hidden, HostRules, Inbound,
     Latch, LocalPorts, MacAddr, Marks, Masquerade, Member, NextHop, OwnSubnet, Permits,
     PrivatePort, Ruleset, SpoofCheck, pipeline,
 };
 use weft_nftables::{Connection, Ownership, Table};
-use weft_policy::{DNS_ADDRESS, Kind, Membership, Object, Objects, Pod, labels};
+use weft_policy::{DNS_ADDRESS, Kind, Membership, Networks, Object, Objects, Pod, labels};
 
 use crate::filter::{filter, ip, run};
 use crate::world::{Namespace, fastpath};
@@ -95,20 +95,12 @@ impl Host {
             is_confined: true,
             is_internal: false,
         });
-        let mut networks = HostNetworks::default();
-        networks.cluster.ranges = vec![range()];
-        networks.cluster.members = [(WEB.into(), Arc::clone(&membership))].into();
-        let addresses = [WEB.into()].into();
-        networks.private = [(
-            PORT.to_owned(),
-            PrivatePort {
-                addresses,
-                membership,
-            },
-        )]
-        .into();
+        let private = PrivatePort {
+            addresses: [WEB.into()].into(),
+            membership,
+        };
         let gateway = [(PORT.to_owned(), [other.into()].into())].into();
-        host.enforce(&networks, Vec::new(), Some(gateway));
+        host.enforce(Some(private), Vec::new(), Some(gateway));
         host
     }
 
@@ -139,9 +131,7 @@ impl Host {
                 "egress": [{"to": [{"ipBlock": {"cidr": "198.51.100.0/24"}}]}],
             }),
         };
-        let mut networks = HostNetworks::default();
-        networks.cluster.ranges = vec![range()];
-        host.enforce(&networks, vec![policy], None);
+        host.enforce(None, vec![policy], None);
         host
     }
 
@@ -220,7 +210,7 @@ impl Host {
 
     fn enforce(
         &mut self,
-        networks: &HostNetworks,
+        private: Option<PrivatePort>,
         policies: Vec<Object>,
         gateway: Option<BTreeMap<String, BTreeSet<IpAddr>>>,
     ) {
@@ -240,17 +230,27 @@ impl Host {
             policies,
             ..Objects::default()
         };
-        let members = [(PORT.to_owned(), member)].into();
+        let mut facts = vec![Fact::Local(PORT.to_owned(), member)];
+        let mut networks = Networks {
+            ranges: vec![range()],
+            ..Networks::default()
+        };
+        if let Some(port) = private {
+            networks.members = [(WEB.into(), Arc::clone(&port.membership))].into();
+            facts.push(Fact::Private(PORT.to_owned(), port));
+        }
         let permits = Permits {
             ports: [PORT.to_owned()].into(),
             gateway,
             ..Permits::default()
         };
         let (policies, marks) = (objects.resolve(), Marks::new(0));
-        self.enforcement =
-            Enforcement::new(&self.bridge, networks, &policies, &members, &[], &marks)
-                .with_permits(Some(permits))
-                .with_protection(true);
+        let compiler = Compiler::new(&self.bridge, &networks, &policies, &facts, &marks);
+        self.enforcement = compiler
+            .enforcement()
+            .clone()
+            .with_permits(Some(permits.into()))
+            .with_protection(true);
     }
 
     fn with_ruleset<T>(&self, work: impl FnOnce(Ruleset<'_>) -> T) -> T {

@@ -24,6 +24,7 @@ use crate::containers::index::NameIndex;
 use crate::containers::machine_names;
 use crate::containers::neighbours::Neighbours;
 use crate::containers::reservations::Reservations;
+use crate::containers::snapshot::{Change, Snapshot};
 use crate::containers::{AttachRequest, Containers, HostState};
 use crate::peers::Peers;
 use crate::peers::addresses::Addresses;
@@ -48,6 +49,8 @@ pub(super) struct LocalHost {
     pub(super) containers: Containers,
     /// Their non-Weft interfaces, as the reconciler has found them.
     pub(super) others: SecondaryInterfaces,
+    /// Both, as the policies and the reconciler have last seen them.
+    snapshot: Snapshot,
     /// What the Docker plugin has reported.
     pub(super) docker: DockerPlugin,
     /// What it is told of the members of networks.
@@ -97,6 +100,7 @@ impl LocalHost {
             routes,
             is_snooping: false,
             others: SecondaryInterfaces::default(),
+            snapshot: Snapshot::default(),
             docker: DockerPlugin::new(now),
             members: MemberFeed::new(seed),
             vips: VipController::new(shared(), state.vips, mesh),
@@ -386,7 +390,7 @@ impl LocalHost {
         time: &str,
         connections: Vec<(u8, SocketAddr, SocketAddr)>,
     ) {
-        let workloads = Workloads::new(&self.containers, &self.names, &self.others, &self.settings);
+        let workloads = Workloads::new(&self.snapshot, &self.names, &self.others, &self.settings);
         for one in connections {
             self.denials.add(
                 one,
@@ -449,14 +453,16 @@ impl LocalHost {
         if !self.settings.kernel.dns {
             return None;
         }
-        self.dns_clients
-            .poll_update(&self.containers, &self.others, &self.policies)
+        self.dns_clients.poll_update(&self.snapshot, &self.policies)
     }
 
     /// Recomputes the routes, the VIP plan and the policies if their inputs have changed.
     pub(super) fn update_rules(&mut self, network: &Network, updates: &mut UpdateTracker) {
         for (address, mac) in self.neighbours.take_corrections() {
             updates.announce_neighbour(address, mac);
+        }
+        if updates.needs_host() {
+            self.follow_containers(updates);
         }
 
         let context = PlanContext {
@@ -471,44 +477,50 @@ impl LocalHost {
             let subnets = self.routes.plan().routes.keys();
             self.vips.set_routed_subnets(subnets.copied().collect());
         }
-        if let Some(previous) = self.vips.update_plan(&context) {
-            let plan = self.vips.plan();
-            self.policies.set_exemptions(&plan.exemptions);
-            // `has_egress_users` also decides `rp_filter`, which an update of backends leaves out.
-            if plan.has_egress_users == previous.has_egress_users
-                && plan.kernel.has_same_vips(&previous.kernel)
-            {
-                updates.change_backends(plan.kernel.clone());
-            } else {
-                updates.compare_host();
-            }
+        if self.vips.update_plan(&context).is_some() {
+            self.policies.set_exemptions(&self.vips.plan().exemptions);
+            updates.compare_host();
         }
-
         if routes_have_changed {
             self.policies.set_subnets(self.routes.subnets());
+            updates.compare_host();
         }
 
         // The policies come last, because they depend on the exemptions of the VIPs.
-        let members_have_moved = self
+        let known = (&self.names, &self.others);
+        if self
             .policies
-            .move_members(&self.containers, &self.names, network);
-        let addresses_have_moved = self.policies.move_addresses(network, &self.settings);
-        if members_have_moved || addresses_have_moved {
-            updates.change_address_sets(self.policies.enforcement());
-            self.vips.policies_changed();
-        }
-        let policies_have_changed = self.policies.is_changed();
-        if policies_have_changed {
-            self.policies.update(
-                &self.settings.kernel.bridge,
-                &Workloads::new(&self.containers, &self.names, &self.others, &self.settings),
-            );
+            .update(&self.snapshot, known, network, &self.settings)
+        {
             self.containers
                 .set_closed(self.policies.resolved().closed_ports());
             self.vips.policies_changed();
-        }
-        if routes_have_changed || policies_have_changed {
             updates.compare_host();
+        }
+    }
+
+    /// Tells the policies and the reconciler which local containers have changed.
+    fn follow_containers(&mut self, updates: &mut UpdateTracker) {
+        let changes = self.snapshot.update(&self.containers, &self.others);
+        if changes.is_empty() {
+            return;
+        }
+        self.policies.local_containers_changed(&changes);
+        for Change { before, after } in changes {
+            match [before, after].map(|one| one?.desired()) {
+                [before, after] if before == after => {}
+                [_, Some((id, after))] => updates.change_container(id, Some(after)),
+                [Some((id, _)), None] => updates.change_container(id, None),
+                [None, None] => {}
+            }
+        }
+    }
+
+    /// Sends the ports that must be down again, because the reconciler creates every link up.
+    pub(super) fn repeat_disconnected(&self, updates: &mut UpdateTracker) {
+        let down = self.snapshot.iter().filter(|one| !one.is_connected());
+        for (id, desired) in down.filter_map(|one| one.desired()) {
+            updates.change_container(id, Some(desired));
         }
     }
 
@@ -528,8 +540,15 @@ impl LocalHost {
         Some(all.truncated())
     }
 
-    /// Returns the desired links and firewall of this host.
+    /// Computes the desired links and firewall of this host, with all containers.
     pub(super) fn desired(&self, network: &Network) -> DesiredHost {
+        let containers = Snapshot::new(&self.containers, &self.others);
+        let containers = containers.iter().filter_map(|one| one.desired());
+        self.skeleton(network).with_containers(containers)
+    }
+
+    /// Returns the same without containers.
+    pub(super) fn skeleton(&self, network: &Network) -> DesiredHost {
         let Self {
             containers,
             policies,
@@ -553,20 +572,16 @@ impl LocalHost {
             // firewall. So does kube-proxy, which must translate the replies of a service's pods.
             netfilter: !enforcement.is_empty() || policies.has_kubernetes(),
             has_egress: vips.plan().has_egress_users || !rules.subnets.announcers.is_empty(),
-            routes_loopback: rules.nat.uses_loopback(),
             ..containers.desired_links()
         };
         let snat_addresses = rules.vips.snat_addresses.iter().copied();
         links.addresses.extend(snat_addresses.map(IpNet::from));
-        let names = containers
-            .iter()
-            .filter_map(|one| Some((one.key.port()?, one.name())))
-            .collect();
         DesiredHost {
             host: self.settings.host.clone(),
             links,
             container_mtu: containers.mtu(),
-            names,
+            own_addresses: containers.own_addresses(),
+            containers: BTreeMap::new(),
             rules,
             enforcement,
             policy_hash: policies.known_hash(),
@@ -599,6 +614,7 @@ impl LocalHost {
             network: &peers.network,
             allocator: peers.addresses.allocator.as_ref(),
             containers: &self.containers,
+            snapshot: &self.snapshot,
             others: &self.others,
             docker: &self.docker,
             routes: &self.routes,
@@ -615,6 +631,6 @@ impl LocalHost {
     }
 
     pub(super) fn workloads(&self) -> Workloads<'_> {
-        Workloads::new(&self.containers, &self.names, &self.others, &self.settings)
+        Workloads::new(&self.snapshot, &self.names, &self.others, &self.settings)
     }
 }

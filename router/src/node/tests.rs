@@ -13,7 +13,7 @@ use weft_sleeve::suite::Suites;
 use super::*;
 use crate::config::{Ipv6Addresses, KernelConfig};
 use crate::peers::datapath;
-use crate::reconcile::KernelUpdate;
+use crate::reconcile::{Changed, DesiredKernel, KernelUpdate};
 
 struct Bench {
     node: Node,
@@ -21,6 +21,8 @@ struct Bench {
     calls: u64,
     /// The generation of the last kernel update.
     generation: u64,
+    /// The sum of the kernel updates, if a test has asked for it.
+    sent: Option<DesiredKernel>,
 }
 
 /// Names the outputs that matter to these tests, in order.
@@ -158,6 +160,7 @@ impl Bench {
             now,
             calls: 0,
             generation: 0,
+            sent: None,
         };
         bench.node.start(now);
         bench.quiet();
@@ -169,6 +172,9 @@ impl Bench {
         for output in &outputs {
             if let Output::KernelUpdate(update) = output {
                 self.generation = update.generation;
+                if let Some(sent) = &mut self.sent {
+                    sent.add(update.clone(), &mut Changed::default());
+                }
             }
         }
         outputs
@@ -594,6 +600,7 @@ fn attaching_again_answers_the_same_and_other_addresses_are_refused() {
 
 mod default_routes;
 mod docker;
+mod following;
 mod full_record;
 mod host;
 mod leases;

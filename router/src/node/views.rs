@@ -9,6 +9,8 @@ use weft_ipam::Allocator;
 use super::{LocalHost, Node};
 use crate::containers::attachments::LinkKey;
 use crate::containers::index::NameIndex;
+use crate::containers::snapshot::Snapshot;
+use crate::policy::Workloads;
 use crate::reconcile::{DesiredKernel, Remotes};
 use crate::status::Overview;
 use crate::status::problem_log::{Line, ProblemLog};
@@ -112,11 +114,13 @@ impl Node {
         if routes.update_plan(&context) {
             return Some("routes");
         }
-        if !policies.matches_full_computation(&settings.kernel.bridge, &self.local.workloads()) {
+        let snapshot = Snapshot::new(containers, context.others);
+        let workloads = Workloads::new(&snapshot, &names, context.others, settings);
+        if !policies.matches_full_computation(&settings.kernel.bridge, &workloads) {
             return Some("policies");
         }
 
-        if *sent.local != self.desired_host() {
+        if sent.local != self.desired_host() {
             return Some("links and rules");
         }
         let published = network.mesh.own_record().entries.get(&()).readable();

@@ -14,15 +14,12 @@ use blake2::{Blake2s256, Digest as _};
 use weft_api::{ApiError, Code, Problem};
 use weft_gossip::schema::Read;
 use weft_gossip::{ClusterEntries, ClusterEntry, RecordEntry as _};
-use weft_policy::{
-    Kind, Object, Objects, Pod, Policies, is_namespace, mark_image_labels, namespace_of,
-};
+use weft_policy::{Kind, Object, Objects, Policies, is_namespace, namespace_of};
 
+use super::Workloads;
 use super::entries::{AppliedPolicy, PolicyHash};
 use super::nodes::{Nodes, add_plain_containers};
-use super::remote::{RemoteContainers, built_in_labels};
-use super::{LocalContainer, Workloads};
-use crate::containers::names::namespace;
+use super::population::{Population, pod};
 
 /// The last readable version of each entry that is now unreadable, by ID. It is part of the saved
 /// state.
@@ -39,8 +36,8 @@ pub(crate) struct AppliedPolicies {
     /// isolated while an unreadable entry could select these.
     isolation: Vec<Object>,
     hash: PolicyHash,
-    /// The containers on other hosts, as these policies see them.
-    pub(super) remote: RemoteContainers,
+    /// The containers of all hosts, as these policies see them.
+    pub(super) population: Population,
     /// The hosts, for the peer `nodes`.
     pub(super) nodes: Nodes,
 }
@@ -208,34 +205,25 @@ impl AppliedPolicies {
         all
     }
 
-    /// Appends these policies to the Kubernetes policies. Each local container gets a separate
-    /// endpoint for them to select. Returns the index of the first of these endpoints; `None` if
-    /// there are no policies.
+    /// Appends these policies to the Kubernetes policies, with endpoints of their own.
     pub(super) fn add_to(
         &mut self,
         policies: &mut Policies,
         workloads: &Workloads<'_>,
         has_kubernetes: bool,
-    ) -> Option<u32> {
-        if self.is_empty() {
-            self.remote = RemoteContainers::default();
-            return None;
+    ) {
+        let enforced = self.enforced();
+        let population = &mut self.population;
+        population.set_policies(&enforced, workloads, has_kubernetes);
+        if enforced.is_empty() {
+            return;
         }
-        let mut objects = with_containers(self.enforced(), workloads, &mut self.remote);
+        let mut objects = Objects::of_containers(population.identities.take_pods(), enforced);
         objects.nodes = self.nodes.all(workloads);
         add_plain_containers(&mut objects.policies, workloads);
-        for (pod, container) in objects.pods.iter_mut().zip(&workloads.here) {
-            // Any admin can apply a policy, which must not override Kubernetes policies.
-            if has_kubernetes && container.pod.is_some() {
-                *pod = Pod::unselectable(container.id.to_owned(), container.addresses.clone());
-            }
-        }
         let first = policies.endpoints.len();
         *policies = std::mem::take(policies).join(objects.resolve());
-        self.remote
-            .addresses
-            .fill(policies, first + workloads.here.len(), None);
-        Some(u32::try_from(first).unwrap_or(u32::MAX))
+        population.addresses.fill(policies, first, None);
     }
 
     /// Returns the policies in force, from the entries whose ID is wanted.
@@ -274,11 +262,7 @@ impl AppliedPolicies {
 
         // The size limits apply to all policies together. Errors and hints concern only new ones.
         let others = self.objects(|id| !change.contains_key(id));
-        let all = with_containers(
-            [others, new.clone()].concat(),
-            workloads,
-            &mut RemoteContainers::default(),
-        );
+        let all = with_containers([others, new.clone()].concat(), workloads);
         let together = all.resolve();
         let alone = Objects {
             policies: new,
@@ -345,33 +329,18 @@ fn isolation(object: &Object) -> Object {
     }
 }
 
-/// Combines `policies` with the local containers, in their original order, and then the identities
-/// of all others.
-fn with_containers(
-    policies: Vec<Object>,
-    workloads: &Workloads<'_>,
-    remote: &mut RemoteContainers,
-) -> Objects {
-    remote.set_policies(&policies, workloads.names);
-    let pods = workloads
-        .here
-        .iter()
-        .map(pod)
-        .chain(remote.identities.take_pods());
+/// Combines `policies` with the local containers, and then the identities of all others.
+fn with_containers(policies: Vec<Object>, workloads: &Workloads<'_>) -> Objects {
+    let elsewhere = Workloads {
+        here: Vec::new(),
+        ranges: Vec::new(),
+        ..*workloads
+    };
+    let mut remote = Population::default();
+    remote.set_policies(&policies, &elsewhere, false);
+    let local = workloads.here.iter().map(|one| pod(one));
+    let pods = local.chain(remote.identities.take_pods());
     Objects::of_containers(pods.collect(), policies)
-}
-
-/// Describes a local container as a pod that policies can select.
-pub(super) fn pod(container: &LocalContainer<'_>) -> Pod {
-    let names = container.names.iter().chain(&container.further_names);
-    let labels = mark_image_labels(container.labels, container.image_labels);
-    Pod::container(
-        container.id.to_owned(),
-        namespace(container.names),
-        built_in_labels(Some(container.id), names),
-        &labels,
-        container.addresses.clone(),
-    )
 }
 
 /// Parses the policy of an entry, and checks that this version knows all its fields.

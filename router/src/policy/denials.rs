@@ -136,7 +136,7 @@ fn explain(
         let owner = workloads
             .here
             .iter()
-            .find(|container| container.link_local == end);
+            .find(|container| container.link_local() == end);
         owner
             .and_then(|owner| owner.addresses.last().copied())
             .unwrap_or(end)

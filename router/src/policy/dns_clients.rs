@@ -4,12 +4,10 @@
 use std::sync::Arc;
 
 use weft_dns::{Client, Clients, Reach};
-use weft_fastpath::SecondaryInterfaces;
 
 use super::PolicyEngine;
-use crate::containers::Containers;
-use crate::containers::attachments::Attachment;
 use crate::containers::names::namespace;
+use crate::containers::snapshot::{LocalContainer, Snapshot};
 
 /// Tracks whether the DNS server's list of clients is current.
 #[derive(Debug, Default)]
@@ -29,8 +27,7 @@ impl DnsClients {
     /// changed.
     pub(crate) fn poll_update(
         &mut self,
-        containers: &Containers,
-        others: &SecondaryInterfaces,
+        containers: &Snapshot,
         engine: &PolicyEngine,
     ) -> Option<Clients> {
         let policies = engine.resolved().policies();
@@ -39,11 +36,12 @@ impl DnsClients {
         }
         self.sent = Some(engine.egress_version);
 
-        let client = |attachment: &Attachment| {
+        let client = |container: &Arc<LocalContainer>| {
+            let attachment = &container.attachment;
             let pod = attachment.pod_name();
             // Until the plugin names a container's network, it counts as being on an `--internal`
             // one, whose queries are not forwarded, unless it has a port on `docker_gwbridge`.
-            let has_gateway = containers.gateway_check(attachment, others).is_some();
+            let has_gateway = container.gateway_port().is_some();
             let is_unknown = attachment.registration.network.is_none();
             Client {
                 is_internal: if attachment.awaits_docker() && is_unknown {
@@ -67,7 +65,10 @@ impl DnsClients {
             }
         };
         Some(Clients::new(
-            containers.connected().map(client),
+            containers
+                .iter()
+                .filter(|one| one.is_connected())
+                .map(client),
             Arc::clone(policies),
         ))
     }

@@ -1,30 +1,28 @@
 //! What policies need of Docker's gateway bridge and of its resolver.
 //!
 //! Both could bypass policies: `docker_gwbridge` gives a container a second interface for external
-//! traffic, and Docker may forward a container's DNS queries from the host. `members` are the
-//! containers that have a permit, by host veth.
+//! traffic, and Docker may forward a container's DNS queries from the host.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::IpNet;
-use weft_fastpath::{Member, SecondaryInterfaces};
+use weft_fastpath::Member;
 use weft_policy::{Connection, Direction, Policies, Protocol};
 
-use super::{LocalContainer, Workloads, others};
+use super::Workloads;
+use super::admitted::Admitted;
+use crate::containers::snapshot::LocalContainer;
 
 const DNS_PORT: u16 = 53;
 
 /// Returns the addresses that may use Docker's gateway bridge, by the host veth of their container.
-pub(super) fn gateway_permits(
-    members: &BTreeMap<String, Member>,
-    others: &SecondaryInterfaces,
+pub(super) fn gateway_permits<'a>(
+    here: impl Iterator<Item = &'a Admitted>,
 ) -> BTreeMap<String, BTreeSet<IpAddr>> {
-    let on_bridge = members
-        .iter()
-        .filter(|(host_veth, _)| others.gateway_port(host_veth).is_some());
+    let on_bridge = here.filter(|one| one.container.gateway_port().is_some());
     on_bridge
-        .map(|(host_veth, member)| (host_veth.clone(), member.addresses.clone()))
+        .filter_map(|one| Some((one.host_veth.clone(), one.member()?.addresses.clone())))
         .collect()
 }
 
@@ -32,8 +30,10 @@ pub(super) fn gateway_permits(
 /// its Docker containers.
 pub(super) fn proxies(workloads: &Workloads<'_>) -> BTreeSet<IpAddr> {
     let found = workloads.others;
-    let of_docker = workloads.here.iter().filter(|one| one.is_docker);
-    let aliases = of_docker.flat_map(|one| others::addresses(found, one.host_veth.clone()));
+    let here = workloads.here.iter();
+    let of_docker = here.filter(|one| one.attachment.is_docker());
+    let ports = of_docker.flat_map(|one| one.other_ports());
+    let aliases = ports.flat_map(|port| &port.addresses).copied();
     let subnets = aliases.flat_map(|alias| {
         let all = found.host_addresses.iter();
         all.filter(move |net| net.contains(&alias))
@@ -43,26 +43,16 @@ pub(super) fn proxies(workloads: &Workloads<'_>) -> BTreeSet<IpAddr> {
     subnets.chain(gateway).map(IpNet::addr).collect()
 }
 
-/// Returns the ids of the Docker containers that may not query every resolver. Any restriction
-/// counts, because the router does not know to which resolvers Docker forwards.
-pub(super) fn restricted_dns(
-    here: &[LocalContainer<'_>],
+/// Whether this is a Docker container that may not query every resolver. Any restriction counts,
+/// because the router does not know to which resolvers Docker forwards. `member` is its permit.
+pub(super) fn restricts_dns(
+    container: &LocalContainer,
+    member: Option<&Member>,
     policies: &Policies,
-    members: &BTreeMap<String, Member>,
-) -> BTreeSet<String> {
-    let is_unrestricted = |one: &LocalContainer<'_>| {
-        let member = one
-            .host_veth
-            .as_ref()
-            .and_then(|host_veth| members.get(host_veth));
-        member
-            .zip(one.addresses.first())
-            .is_some_and(|(member, own)| may_query_all(policies, member, *own))
-    };
-    here.iter()
-        .filter(|one| one.is_docker && !is_unrestricted(one))
-        .map(|one| one.id.to_owned())
-        .collect()
+) -> bool {
+    let permitted = member.zip(container.addresses.first());
+    container.attachment.is_docker()
+        && !permitted.is_some_and(|(member, own)| may_query_all(policies, member, *own))
 }
 
 /// Whether a container's egress policies allow DNS to any address. 127.0.0.1 stands in for all of

@@ -5,7 +5,7 @@
 //! host accepts the forwarded connections.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use weft_fastpath::{Member, VIP_EXEMPTION};
@@ -53,45 +53,39 @@ impl Exemptions {
         }
     }
 
-    /// Returns the remote backends whose ingress policies this host evaluates.
-    pub(super) fn backends(
-        &self,
-        policies: &Policies,
-        local: &BTreeMap<String, Member>,
-    ) -> Vec<Member> {
-        let elsewhere = self
-            .backends
-            .iter()
-            .filter(|address| local.values().all(|one| !one.addresses.contains(address)));
-        let member = |address: &IpAddr| Member {
-            addresses: [*address].into(),
-            other_ports: Vec::new(),
-            endpoints: policies.at(*address),
-        };
-        elsewhere.map(member).collect()
+    /// Whether other hosts may forward clients to this local address.
+    pub(super) fn is_trusting(&self, address: IpAddr) -> bool {
+        let mut all = self.trusted.iter();
+        all.any(|one| one.containers.contains(&address))
     }
 
     /// Returns `policies` with an allow policy prepended for each exemption whose containers have
-    /// ingress policies.
-    pub(super) fn open<'a>(&self, policies: &'a Policies) -> Cow<'a, Policies> {
+    /// ingress policies. Those of the local `members` get the endpoint that it selects.
+    pub(super) fn open<'a>(
+        &self,
+        policies: &'a Policies,
+        mut members: Vec<&mut Member>,
+    ) -> Cow<'a, Policies> {
         let mut opened = Cow::Borrowed(policies);
         for (number, exemption) in self.trusted.iter().enumerate() {
-            let ends = exemption
-                .containers
-                .iter()
-                .map(|address| policies.at(*address));
-            let members: BTreeSet<u32> = ends
-                .filter(|ends| !policies.about(ends, Direction::Ingress).is_empty())
-                .flatten()
-                .collect();
+            let is_exempt = |one: &&mut &mut Member| {
+                !exemption.containers.is_disjoint(&one.addresses)
+                    && !policies
+                        .about(&one.endpoints, Direction::Ingress)
+                        .is_empty()
+            };
+            let exempt = Vec::from_iter(members.iter_mut().filter(is_exempt));
             let protocol = Protocol::ALL
                 .into_iter()
                 .find(|known| known.number() == exemption.protocol);
             if let Some(protocol) = protocol
-                && !members.is_empty()
+                && !exempt.is_empty()
             {
                 let name = format!("{VIP_EXEMPTION}{number}");
-                exemption.prepend_to(opened.to_mut(), name, protocol, members);
+                let endpoint = exemption.prepend_to(opened.to_mut(), name, protocol);
+                for member in exempt {
+                    member.endpoints.push(endpoint);
+                }
             }
         }
         opened
@@ -99,26 +93,22 @@ impl Exemptions {
 }
 
 impl Exemption {
-    /// Adds a policy for the endpoints `members` that takes precedence over all others.
-    fn prepend_to(
-        &self,
-        all: &mut Policies,
-        name: String,
-        protocol: Protocol,
-        members: BTreeSet<u32>,
-    ) {
+    /// Adds a policy that takes precedence over all others. Returns the endpoint that it selects.
+    fn prepend_to(&self, all: &mut Policies, name: String, protocol: Protocol) -> u32 {
+        let endpoint = u32::try_from(all.endpoints.len()).unwrap_or(u32::MAX);
         // A container may have several addresses. Open the port only on the addresses for which
         // the forwarding hosts evaluate the policies.
         let addresses = Group {
             name: format!("addresses of {name}"),
-            members: [u32::try_from(all.endpoints.len()).unwrap_or(u32::MAX)].into(),
+            members: [endpoint].into(),
         };
         all.endpoints.push(Endpoint {
             name: name.clone(),
             addresses: self.containers.clone(),
         });
         // `Ports::at` limits a port to the servers in the group with this index.
-        let at = Some(all.groups.len());
+        let selects = all.groups.len();
+        let at = Some(selects);
         all.groups.push(addresses);
 
         let blocks = self.hosts.iter().map(|host| Block {
@@ -140,13 +130,13 @@ impl Exemption {
             ports: Some(ports.collect()),
         };
         let policy = Policy {
-            name: name.clone(),
+            name,
             tier: Tier::Admin,
-            selects: all.groups.len(),
+            selects,
             ingress: Some(vec![rule]),
             egress: None,
         };
-        all.groups.push(Group { name, members });
         all.policies.insert(0, policy);
+        endpoint
     }
 }

@@ -10,8 +10,7 @@
 //! stay in force. If there are none, as after a rollback, containers are closed until `weft-kube`
 //! sends readable ones.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use weft_api::{ApiError, Code, PodName, PolicyUpdate, Problem};
@@ -19,8 +18,9 @@ use weft_gossip::PeerName;
 use weft_policy::{Node, PodIndex, Policies, Policy};
 
 use super::journal::Journal;
-use super::{LocalContainer, leases};
+use super::{Workloads, leases};
 use crate::config::Settings;
+use crate::containers::snapshot::LocalContainer;
 use crate::peers::network::Network;
 
 /// The policies and confirmed pods from the latest `weft-kube` call.
@@ -121,11 +121,7 @@ impl Kubernetes {
     /// Rereads the leases of the peers in `outdated`. Returns whether a host's bridge address has
     /// changed, in which case the rules must be recomputed.
     pub(super) fn follow_leases(&mut self, network: &Network, settings: &Settings) -> bool {
-        if self
-            .policies
-            .as_ref()
-            .is_none_or(|all| all.policies.is_empty())
-        {
+        if self.in_force().is_none() {
             self.outdated = None;
             self.pods = PodIndex::default();
             return false;
@@ -213,64 +209,73 @@ impl Kubernetes {
         }
     }
 
-    /// Returns the policies with the addresses that the routers know, and each local container's
-    /// endpoint in them.
-    pub(super) fn with_containers(
-        &mut self,
-        here: &[LocalContainer<'_>],
-    ) -> (Policies, Vec<Option<u32>>) {
+    /// Returns the policies with the addresses that the routers know.
+    pub(super) fn with_addresses(&mut self, workloads: &Workloads<'_>) -> Policies {
         let mut policies = self.policies.clone().unwrap_or_default();
-        if policies.policies.is_empty() {
-            return (policies, vec![None; here.len()]);
+        // The endpoints may have other indices now.
+        self.pods.clear_local();
+        if !policies.policies.is_empty() {
+            self.follow_local([], workloads.here.iter().map(|one| &***one));
+            self.pods.fill(&mut policies, &self.nodes);
         }
-        let endpoints = find_endpoints(&policies, here);
-        self.pods.fill(&mut policies, &self.nodes);
-        // A deleted pod may still list an address that is now in use here.
-        for address in here.iter().flat_map(|container| &container.addresses) {
-            for at in self.pods.addresses.endpoints(*address) {
-                policies.endpoints[at].addresses.remove(address);
-            }
-        }
-        for (container, at) in here.iter().zip(&endpoints) {
-            if let Some(at) = *at {
-                policies.endpoints[at as usize]
-                    .addresses
-                    .extend(&container.addresses);
-            }
-        }
-        (policies, endpoints)
+        policies
     }
-}
 
-/// Returns each container's index in `policies.endpoints`, if it has one.
-fn find_endpoints(policies: &Policies, here: &[LocalContainer<'_>]) -> Vec<Option<u32>> {
-    let names: BTreeMap<&str, u32> = policies
-        .endpoints
-        .iter()
-        .map(|one| one.name.as_str())
-        .zip(0..)
-        .collect();
-    let indexed = policies.endpoints.iter().zip(0..);
-    let owners: BTreeMap<&IpAddr, u32> = indexed
-        .flat_map(|(one, at)| one.addresses.iter().map(move |address| (address, at)))
-        .collect();
-    let find = |one: &LocalContainer<'_>| match &one.pod {
-        Some(pod) => names.get(pod.to_string().as_str()).copied(),
-        // A container that has no pod name is matched to an endpoint by its address.
-        None => one
-            .addresses
+    /// Follows the containers of this host. One that has changed is in both lists.
+    pub(super) fn follow_local<'a>(
+        &mut self,
+        removed: impl IntoIterator<Item = &'a LocalContainer>,
+        added: impl IntoIterator<Item = &'a LocalContainer>,
+    ) {
+        if self.in_force().is_none() {
+            return;
+        }
+        for container in removed {
+            let endpoint = self.endpoint(container);
+            for address in &container.addresses {
+                self.pods.remove_local(*address, endpoint);
+            }
+        }
+        for container in added {
+            let endpoint = self.endpoint(container);
+            for address in &container.addresses {
+                self.pods.add_local(*address, endpoint);
+            }
+        }
+    }
+
+    /// Returns a local container's index among the endpoints, if it has one.
+    pub(super) fn endpoint(&self, container: &LocalContainer) -> Option<u32> {
+        let policies = self.in_force()?;
+        let Some(pod) = container.attachment.pod_name() else {
+            // A container that has no pod name is matched to an endpoint by its address.
+            let mut addresses = container.addresses.iter();
+            return addresses.find_map(|address| policies.at(*address).pop());
+        };
+        let name = pod.to_string();
+        let at = policies
+            .endpoints
             .iter()
-            .find_map(|address| owners.get(address))
-            .copied(),
-    };
-    here.iter().map(find).collect()
+            .rposition(|one| one.name == name)?;
+        u32::try_from(at).ok()
+    }
+
+    /// Returns the policies, if there is at least one.
+    fn in_force(&self) -> Option<&Policies> {
+        self.policies
+            .as_ref()
+            .filter(|all| !all.policies.is_empty())
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::net::IpAddr;
+
     use weft_policy::{Endpoint, Group, Policy, Tier};
 
     use super::*;
+    use crate::containers::attachments::Pod;
 
     #[test]
     fn an_address_of_ours_is_taken_from_all_pods_that_had_it_before() {
@@ -293,30 +298,29 @@ mod tests {
             policies: vec![policy],
             ..Policies::default()
         };
-        let new = LocalContainer {
-            further_names: Box::default(),
-            membership: None,
-            id: "new",
-            names: &BTreeSet::new(),
-            labels: &weft_api::ContainerLabels::new(),
-            image_labels: &BTreeSet::new(),
-            pod: Some(&PodName {
+        let runtime = Pod {
+            runtime: weft_api::Runtime::Cni,
+            network: "weft".to_owned(),
+            name: Some(PodName {
                 namespace: "a".to_owned(),
                 name: "new".to_owned(),
             }),
-            host_veth: None,
-            addresses: [address].into(),
-            link_local: address,
-            is_docker: false,
-            identity: crate::policy::permits::Identification::Final,
-            since: weft_ipam::arbiter::Timestamp::default(),
+            mtu: None,
+            hairpin: false,
+            ports: Vec::new(),
         };
+        let mut new = LocalContainer::default();
+        new.addresses.insert(address);
+        Arc::make_mut(&mut new.attachment).pod = Some(runtime);
+
         let mut kubernetes = Kubernetes::default();
         kubernetes
             .update(Some(&policies), &PolicyUpdate::default())
             .unwrap();
-        let (policies, endpoints) = kubernetes.with_containers(&[new]);
-        assert_eq!(endpoints, [Some(1)]);
+        assert_eq!(kubernetes.endpoint(&new), Some(1));
+        kubernetes.follow_local([], [&new]);
+        let mut policies = policies;
+        kubernetes.pods.fill(&mut policies, &[]);
         let counts: Vec<usize> = policies
             .endpoints
             .iter()

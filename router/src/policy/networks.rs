@@ -9,13 +9,12 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use weft_api::{Code, Problem, Registration};
-use weft_fastpath::{HostNetworks, PrivatePort};
 use weft_gossip::PeerName;
 use weft_policy::{Membership, Networks};
 
-use super::permits::Identification;
-use super::{Exemptions, LocalContainer, Workloads};
+use super::{Exemptions, Workloads};
 use crate::containers::index::{Difference, Listed, NameIndex};
+use crate::containers::snapshot::LocalContainer;
 use crate::peers::network::Network;
 
 /// The network of a container that was private when the router lost its state. No network of Docker
@@ -89,66 +88,45 @@ impl NetworkTracker {
 
     /// Whether a container was on a private network, whose name was lost: with the state, or in a
     /// crash before it was saved.
-    pub(super) fn has_lost_network(&self, container: &LocalContainer<'_>) -> bool {
-        (container.is_docker || matches!(container.identity, Identification::Lost { .. }))
-            && container.membership.is_none()
+    pub(super) fn has_lost_network(&self, container: &LocalContainer) -> bool {
+        let attachment = &container.attachment;
+        (attachment.is_docker() || attachment.is_adopted())
+            && attachment.registration.network.is_none()
             && !container.addresses.is_disjoint(&self.formerly_private)
     }
 
-    /// Returns the networks of all containers.
+    /// Returns the networks of the containers on other hosts. There are none unless one is private,
+    /// or a local container `is_private`.
     pub(super) fn collect(
         &self,
+        is_private: bool,
         workloads: &Workloads<'_>,
         exemptions: &Exemptions,
-    ) -> HostNetworks {
-        let mut all = HostNetworks::default();
-        all.cluster.ranges.clone_from(&workloads.ranges);
-        let here = workloads.here.iter();
-        let here = Vec::from_iter(here.map(|one| (one, self.membership(one))));
-        let mut local = here.iter().filter_map(|(_, member)| member.as_ref());
+    ) -> Networks {
+        let mut all = Networks {
+            ranges: workloads.ranges.clone(),
+            ..Networks::default()
+        };
         let mut remote = workloads.names.elsewhere();
-        if !local.any(|member| member.is_private)
-            && !remote.any(|one| one.named.registration.private_network().is_some())
-        {
+        if !is_private && !remote.any(|one| one.named.registration.private_network().is_some()) {
             return all;
         }
 
-        all.cluster.subnets.clone_from(&self.subnets);
-        let Networks { members, hosts, .. } = &mut all.cluster;
+        all.subnets.clone_from(&self.subnets);
+        let Networks { members, hosts, .. } = &mut all;
         let forwarding = exemptions.trusted.iter().map(|one| &one.hosts);
         hosts.extend(self.bridges.values().chain(forwarding).flatten());
         for container in workloads.names.elsewhere() {
             let placed = placements(container, workloads.names);
             members.extend(placed.filter_map(|(address, member)| Some((address, member?))));
         }
-        for (container, member) in here {
-            let mut addresses = container.addresses.clone();
-            addresses.insert(container.link_local);
-            for address in &addresses {
-                members.remove(address);
-                members.extend(member.clone().map(|member| (*address, member)));
-            }
-            // Docker names a network before the container starts. Until then it counts for none, or
-            // every start would write the private addresses of the cluster and remove them again.
-            let is_joining = member.is_none() && container.identity == Identification::Pending;
-            let private = member.filter(|member| member.is_private);
-            match container.host_veth.clone().zip(private) {
-                Some((host_veth, membership)) => {
-                    let port = PrivatePort {
-                        addresses,
-                        membership,
-                    };
-                    all.private.insert(host_veth, port);
-                }
-                None => all.has_shared |= !is_joining,
-            }
-        }
         all
     }
 
-    fn membership(&self, container: &LocalContainer<'_>) -> Option<Arc<Membership>> {
+    /// Returns the networks of a local container.
+    pub(super) fn membership(&self, container: &LocalContainer) -> Option<Arc<Membership>> {
         if !self.has_lost_network(container) {
-            return container.membership.clone();
+            return membership(&container.attachment.registration);
         }
         // It stays in the rules, where the next run finds it again.
         Some(Arc::new(Membership {
@@ -162,7 +140,7 @@ impl NetworkTracker {
 }
 
 /// Returns the networks of an attachment; `None` if its runtime has named none.
-pub(super) fn membership(registration: &Registration) -> Option<Arc<Membership>> {
+fn membership(registration: &Registration) -> Option<Arc<Membership>> {
     let network = registration.network.as_ref()?;
     let networks = registration.networks.iter().chain([network]);
     Some(Arc::new(Membership {

@@ -4,7 +4,8 @@ use weft_fastpath::BridgeName;
 use weft_policy::{Objects, Pod};
 
 use super::nodes::add_plain_containers;
-use super::{PolicyEngine, Workloads, applied};
+use super::permits::Endpoints;
+use super::{PolicyEngine, Workloads, population};
 use crate::containers::index::Listed;
 
 impl PolicyEngine {
@@ -37,7 +38,7 @@ impl PolicyEngine {
         let pods = workloads
             .here
             .iter()
-            .map(applied::pod)
+            .map(|one| population::pod(one))
             .chain(workloads.names.elsewhere().map(remote));
         let mut objects = Objects {
             nodes: self.applied.nodes.all(workloads),
@@ -46,8 +47,15 @@ impl PolicyEngine {
         add_plain_containers(&mut objects.policies, workloads);
         let policies = objects.resolve();
         // No container has an endpoint of Kubernetes, so the local ones begin at index 0.
-        let no_pods = vec![None; workloads.here.len()];
-        let (enforcement, _) = self.compile(policies, no_pods, Some(0), bridge, workloads);
-        enforcement.has_same_tables(&self.enforcement)
+        let endpoints = (0..).map(|at| Endpoints {
+            kubernetes: None,
+            applied: Some(at),
+        });
+        let full = self.compile(policies, endpoints, bridge, workloads);
+        let enforcement = &self.compiled.enforcement;
+        full.enforcement.has_same_tables(enforcement)
+            && full.enforcement.count() == enforcement.count()
+            && full.resolved.restricted_dns == self.resolved().restricted_dns
+            && full.resolved.networks == self.resolved().networks
     }
 }

@@ -14,7 +14,7 @@ impl PolicyEngine {
             hash: self.known_hash().map(|hash| format!("{hash:016x}")),
             lagging: self.lagging(network).nicknames(),
             closed: self
-                .resolved
+                .resolved()
                 .closed
                 .iter()
                 .map(|one| one.name.clone())
@@ -38,7 +38,7 @@ impl PolicyEngine {
         }
         problems.extend(self.applied.problems());
         problems.extend(self.kubernetes.problem());
-        problems.extend(self.resolved.problems(network, now));
+        problems.extend(self.resolved().problems(network, now));
 
         let mut findings = Vec::from_iter(self.kernel_line(result));
         findings.extend(problems.into_iter().map(Finding::from));
@@ -55,7 +55,7 @@ impl PolicyEngine {
 
     /// Says which labels of a container the policies mention, but do not trust.
     pub(crate) fn image_label_notes(&self, container: &Listed) -> impl Iterator<Item = String> {
-        let mentions = |text| self.applied.remote.identities.mentions(text);
+        let mentions = |text| self.applied.population.identities.mentions(text);
         let labels = container.labels.of_image();
         labels
             .filter(move |(key, value)| mentions(key) && (mentions(value) || mentions("Exists")))
@@ -70,10 +70,10 @@ impl PolicyEngine {
 
     /// Reports whether the kernel has accepted the rules.
     fn kernel_line(&self, result: Option<Result<(), String>>) -> Option<Finding> {
-        let all = self.resolved.policies().policies.len();
-        let here = self.enforcement.count();
+        let all = self.resolved().policies().policies.len();
+        let here = self.compiled.enforcement.count();
         Some(match result {
-            Some(Err(error)) if all == 0 && self.resolved.private > 0 => Finding::error(
+            Some(Err(error)) if all == 0 && self.resolved().private > 0 => Finding::error(
                 Code::PoliciesRejected,
                 "networks",
                 format!("Docker's private networks are not in force: {error}"),

@@ -9,15 +9,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use weft_api::{ApiError, Code, PodName, PolicyView, Problem};
+use weft_api::{ApiError, Code, PolicyView, Problem};
 use weft_ipam::arbiter::Timestamp;
 use weft_policy::{
     Connection, Denial, Direction, Endpoint, Group, Networks, PodIndex, Policies, describe,
 };
 
+use super::Workloads;
 use super::others::Gap;
 use super::permits::Wait;
-use super::{Listed, LocalContainer, Workloads};
+use crate::containers::index::Listed;
 use crate::peers::network::Network;
 
 /// Every Docker container is closed until its names arrive. That is a problem only after this many
@@ -36,16 +37,10 @@ pub(crate) struct Resolved {
     pub(super) proxies: BTreeSet<IpAddr>,
     /// The Weft address for each address that a local container has on another bridge.
     pub(super) aliases: BTreeMap<IpAddr, IpAddr>,
-    /// The addresses of this host's containers.
-    pub(super) local: BTreeSet<IpAddr>,
-    /// The remote backends of VIPs, whose policies this host enforces too, with their endpoints.
-    pub(super) backends: BTreeMap<IpAddr, Vec<u32>>,
     /// Whether a container of this host has an egress policy.
     pub(super) restricts_egress: bool,
     /// The interfaces of isolated containers on which policies are not enforced.
     pub(super) gaps: Vec<Gap>,
-    /// The host veths of the containers that have a permit.
-    pub(super) permitted: BTreeSet<String>,
     /// The containers of this host that have no permit.
     pub(super) closed: Vec<Closed>,
     /// The ids of the Docker containers of this host that may not query every resolver.
@@ -76,53 +71,6 @@ pub(super) struct Closed {
 }
 
 impl Resolved {
-    /// Logs that a permit is granted (`wait` is `None`) or withheld, if that differs from `self`,
-    /// the result of the previous update.
-    pub(super) fn log_permit(
-        &self,
-        container: &LocalContainer<'_>,
-        host_veth: &str,
-        wait: Option<Wait>,
-    ) {
-        let is_known = |wait| {
-            self.closed
-                .iter()
-                .any(|closed| closed.host_veth == host_veth && closed.wait == wait)
-        };
-        match wait {
-            None if !self.permitted.contains(host_veth) => {
-                tracing::debug!(container = container.shown(), host_veth, "permit granted");
-            }
-            Some(wait) if !is_known(wait) => {
-                tracing::debug!(
-                    container = container.shown(),
-                    host_veth,
-                    waits_for = ?wait,
-                    "permit withheld"
-                );
-            }
-            None | Some(_) => {}
-        }
-    }
-
-    /// Whether a change to this address needs new rules, and not only other set elements. That
-    /// holds for a local container's address, and for the first IPv6 address, before which there
-    /// are no IPv6 rules.
-    pub(super) fn has_rules_for(&self, address: IpAddr) -> bool {
-        self.local.contains(&address) || (address.is_ipv6() && !self.policies.has_ipv6())
-    }
-
-    /// Returns a backend that needs the same rules as one with this address and these endpoints.
-    pub(super) fn replica(&self, address: IpAddr, endpoints: &[u32]) -> Option<IpAddr> {
-        let mut same_version = self
-            .backends
-            .iter()
-            .filter(|(other, _)| other.is_ipv4() == address.is_ipv4());
-        same_version
-            .find(|(_, others)| *others == endpoints)
-            .map(|(other, _)| *other)
-    }
-
     pub(crate) fn policies(&self) -> &Arc<Policies> {
         &self.policies
     }
@@ -141,7 +89,7 @@ impl Resolved {
         let here = workloads
             .here
             .iter()
-            .map(|container| (container.addresses.first(), container.shown()));
+            .map(|container| (container.addresses.first(), container.attachment.name()));
         let here = Listing::new(here, policies);
         let elsewhere = workloads
             .names
@@ -347,7 +295,7 @@ impl Resolved {
         let here = workloads
             .here
             .iter()
-            .filter(|one| one.id == word || one.names.iter().any(|name| name == word));
+            .filter(|one| one.attachment.key.id == word || one.attachment.names.contains(word));
         let is_meant = |container: &&Listed| {
             container
                 .id
@@ -383,7 +331,7 @@ impl Resolved {
     ) -> String {
         let mut here = workloads.here.iter();
         if let Some(local) = here.find(|one| one.addresses.contains(&address)) {
-            return local.shown();
+            return local.attachment.name();
         }
         if let Some(remote) = workloads.names.at(address) {
             return remote.shown();
@@ -437,15 +385,6 @@ impl Listing {
             .into_iter()
             .map(|at| self.names[*at].clone())
             .collect()
-    }
-}
-
-impl LocalContainer<'_> {
-    /// Returns the container's display name: its pod name, else one of its names, else its id.
-    pub(super) fn shown(&self) -> String {
-        let pod = self.pod.map(PodName::to_string);
-        pod.or_else(|| best_name(self.names))
-            .unwrap_or_else(|| self.id.to_owned())
     }
 }
 

@@ -19,87 +19,16 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use weft_api::{Code, Host, Installation, Problem};
+use weft_api::{Code, Problem};
 use weft_fastpath::{
-    ChangedRemotes, ContainerPort, Desired, Enforcement, Entry, EntryChanges, Fdb, Filter, Hidden,
-    HostRules, Inbound, KernelNotification, Latch, MacAddr, NativeRouting, Needs, PortId, Remote,
-    RemoteId, Ruleset, Vxlan,
+    ChangedRemotes, Desired, Entry, EntryChanges, Fdb, Filter, Hidden, Inbound, KernelNotification,
+    Latch, MacAddr, NativeRouting, Needs, PortId, Remote, RemoteId, Ruleset, Vxlan,
 };
 use weft_gossip::PeerName;
 
-use super::{KernelUpdate, Remotes};
+use super::host::ContainerEntries;
+use super::{DesiredContainer, DesiredHost, KernelUpdate, Remotes};
 use crate::config::Ports;
-
-/// The desired links and firewall of this host.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DesiredHost {
-    /// The host, for remedies.
-    pub host: Host,
-    /// Bridge, sleeve port, container ports and addresses.
-    pub links: Desired,
-    /// The MTU of a new container. `links` has a larger one while an older container needs it.
-    pub container_mtu: u32,
-    /// The name of each port's container, for messages.
-    pub names: BTreeMap<PortId, String>,
-    /// The host firewall rules for containers: forwarding, NAT and anti-spoofing.
-    pub rules: HostRules,
-    /// The rules that enforce network policies.
-    pub enforcement: Arc<Enforcement>,
-    /// The hash of the applied policies that these rules enforce; `None` while they are not known.
-    pub policy_hash: Option<u64>,
-}
-
-impl DesiredHost {
-    /// Names the containers whose `actual` MTU differs from the desired one, in one error per pair
-    /// of values.
-    pub(super) fn mtu_problems(&self, actual: &BTreeMap<PortId, u32>) -> Vec<Problem> {
-        let mut stale = BTreeMap::<_, Vec<&str>>::new();
-        for (id, port) in &self.links.ports {
-            let wanted = port.mtu.min(self.container_mtu);
-            if let Some(found) = actual.get(id).filter(|found| **found != wanted) {
-                stale
-                    .entry((&id.ifname, found, wanted))
-                    .or_default()
-                    .push(self.names.get(id).unwrap_or(&id.id));
-            }
-        }
-        let remedy = match self.host.installation {
-            Installation::DaemonSet { .. } => "recreate these pods",
-            Installation::Service | Installation::Manual { .. } => {
-                "restart a Docker container, or repeat `weft attach` for a namespace"
-            }
-        };
-        let mut problems = Vec::new();
-        for ((ifname, found, wanted), mut names) in stale {
-            names.sort_unstable();
-            let names = names.join(", ");
-            let text = format!(
-                "MTU {found} instead of {wanted} on {ifname} of {names}: large packets are lost"
-            );
-            problems.push(Problem::error(Code::ContainerMtu, names, text, remedy));
-        }
-        problems
-    }
-
-    /// Whether `other` has a different bridge, bridge addresses or bridge settings. Container ports
-    /// are ignored, so that adding or removing a container does not trigger a full link resync.
-    fn needs_other_bridge(&self, other: &Self) -> bool {
-        let bridge = |links: &Desired| Desired {
-            ports: BTreeMap::new(),
-            neighbours: BTreeMap::new(),
-            bridge: links.bridge.clone(),
-            addresses: links.addresses.clone(),
-            ranges: links.ranges.clone(),
-            vxlan: links.vxlan.clone(),
-            remotes: links.remotes.clone(),
-            inherited: links.inherited.clone(),
-            ..*links
-        };
-        // VIPs need the containers' non-Weft interfaces, which are discovered with the links.
-        bridge(&self.links) != bridge(&other.links)
-            || self.rules.vips.has_ingress_or_egress() != other.rules.vips.has_ingress_or_egress()
-    }
-}
 
 /// The desired state of the kernel.
 #[derive(Clone, Debug)]
@@ -115,7 +44,7 @@ pub struct DesiredKernel {
     /// The VXLAN network identifier, the same on every host; `None` without fastpath.
     pub vni: Option<u32>,
     /// The links and the firewall.
-    pub local: Arc<DesiredHost>,
+    pub local: DesiredHost,
     /// The peers that have FDB entries.
     pub remotes: Remotes,
     /// The FDB entries left by the router's previous run for peers that this run does not know yet.
@@ -213,62 +142,104 @@ impl DesiredKernel {
     pub fn add(&mut self, update: KernelUpdate, changed: &mut Changed) {
         changed.gone.extend(update.gone);
         changed.neighbours.extend(update.neighbours);
-        if let Some(enforcement) = update.enforcement {
-            Arc::make_mut(&mut self.local).enforcement = enforcement;
-            changed.address_sets = true;
-        }
-        if let Some(vips) = update.vips {
-            Arc::make_mut(&mut self.local).rules.vips = *vips;
-            changed.backends = true;
-        }
-        if let Some(host) = update.host {
-            self.replace_host(host, changed);
+        if update.host.is_some() || !update.containers.is_empty() {
+            self.change_local(update.host, update.containers, changed);
         }
         for (id, (before, after)) in self.remotes.update(update.remotes) {
             self.remote_changed(id, before, after, changed);
         }
     }
 
-    fn replace_host(&mut self, host: Arc<DesiredHost>, changed: &mut Changed) {
+    fn change_local(
+        &mut self,
+        skeleton: Option<Arc<DesiredHost>>,
+        containers: BTreeMap<PortId, Option<Arc<DesiredContainer>>>,
+        changed: &mut Changed,
+    ) {
+        let needs = self.needs();
+        let neighbours = std::mem::take(&mut self.local.links.neighbours);
+        let routes_loopback = self.local.links.routes_loopback;
+        if let Some(skeleton) = skeleton {
+            self.replace_skeleton(Arc::unwrap_or_clone(skeleton), changed);
+        }
+        for (id, container) in containers {
+            self.replace_container(id, container, changed);
+        }
+        self.local.index_addresses();
+        changed.links |= routes_loopback != self.local.links.routes_loopback;
+        changed.settings |= needs != self.needs();
+
         // The bridge would answer ARP requests for a local address with the MAC address of its
         // former, remote user.
-        for address in &host.rules.local_addresses {
+        for address in &self.local.rules.local_addresses {
             let stale = self.inherited.neighbours.remove(&(*address).into());
             changed.entries |= stale.is_some();
         }
-
-        let mut before = Arc::unwrap_or_clone(std::mem::replace(&mut self.local, host));
-        let after = &self.local;
-        // The used prefixes need only their own table written, so they are not compared below.
-        changed.leaks |= before.rules.leaks != after.rules.leaks;
-        before.rules.leaks.used = Arc::clone(&after.rules.leaks.used);
-        if before.links.neighbours != after.links.neighbours {
+        if neighbours != self.local.links.neighbours {
             // Entries in `inherited` are kept in the kernel. Take those of local containers out, or
             // they would outlive their containers.
             self.inherited
                 .neighbours
-                .retain(|address, _| !before.links.neighbours.contains_key(address));
-            let old = std::mem::take(&mut before.links.neighbours);
-            changed.old_local_neighbours.get_or_insert(old);
+                .retain(|address, _| !neighbours.contains_key(address));
+            changed.old_local_neighbours.get_or_insert(neighbours);
+        }
+    }
+
+    fn replace_skeleton(&mut self, after: DesiredHost, changed: &mut Changed) {
+        let mut containers = ContainerEntries::default();
+        self.local.swap_containers(&mut containers);
+        self.local.index_addresses();
+        let mut before = std::mem::replace(&mut self.local, after);
+        self.local.index_addresses();
+        let after = &self.local;
+        changed.links |= before.needs_other_bridge(after);
+
+        // Used prefixes, backends and the policies' elements need only their own parts written.
+        let (old, new) = (&mut before.rules, &after.rules);
+        changed.leaks |= old.leaks != new.leaks;
+        old.leaks.used = Arc::clone(&new.leaks.used);
+        if old.vips != new.vips && old.vips.has_same_vips(&new.vips) {
+            changed.backends = true;
+            old.vips.clone_from(&new.vips);
+        }
+        if before.enforcement != after.enforcement {
+            let is_small = before
+                .enforcement
+                .differs_only_in_elements(&after.enforcement);
+            changed.address_sets |= is_small;
+            changed.tables |= !is_small;
         }
 
-        changed.tables |= before.rules != after.rules || before.enforcement != after.enforcement;
         changed.policies |= before.policy_hash != after.policy_hash;
-        changed.tables |= changed.policies;
-        changed.vips |= before.rules.vips != after.rules.vips;
-        changed.vips |= before.rules.subnets.announcers != after.rules.subnets.announcers;
-        changed.vips |= before.rules.subnets.routes != after.rules.subnets.routes;
-        changed.subnets |= before.rules.subnets != after.rules.subnets;
-        changed.links |= before.needs_other_bridge(after);
-        changed.settings |= Needs::of(&before.host, &before.links, &before.rules) != self.needs();
+        changed.tables |= old != new || changed.policies;
+        changed.vips |= old.vips != new.vips;
+        changed.vips |= old.subnets.announcers != new.subnets.announcers;
+        changed.vips |= old.subnets.routes != new.subnets.routes;
+        changed.subnets |= old.subnets != new.subnets;
+        self.local.swap_containers(&mut containers);
+    }
 
-        // A port comes back up in the link sync, after its rules. Going down is a step of its own.
-        let is_reconnected = |(id, port): (&PortId, &ContainerPort)| {
-            !port.up && after.links.ports.get(id).is_some_and(|port| port.up)
+    fn replace_container(
+        &mut self,
+        id: PortId,
+        after: Option<Arc<DesiredContainer>>,
+        changed: &mut Changed,
+    ) {
+        let before = self.local.remove(&id);
+        let Some(after) = after else {
+            changed.tables |= before.is_some();
+            return;
         };
-        changed.links |= before.links.ports.iter().any(is_reconnected);
-        let down = after.links.ports.iter().filter(|(_, port)| !port.up);
-        changed.down.extend(down.map(|(id, _)| id.clone()));
+        changed.tables |= before
+            .as_ref()
+            .is_none_or(|one| !one.has_same_rules(&after));
+        // A port comes back up in the link sync, after its rules. Going down is a step of its own.
+        if after.port.up {
+            changed.links |= before.is_some_and(|one| !one.port.up);
+        } else {
+            changed.down.insert(id.clone());
+        }
+        self.local.insert(id, after);
     }
 
     fn remote_changed(
@@ -555,7 +526,7 @@ impl DesiredKernel {
     #[must_use]
     pub fn filter(&self) -> Filter {
         let ports = self.ports;
-        let DesiredHost { links, rules, .. } = &*self.local;
+        let DesiredHost { links, rules, .. } = &self.local;
 
         let mut filter = Filter::new(ports.vxlan);
         if self.vni.is_none() {

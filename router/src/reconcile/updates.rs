@@ -15,14 +15,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use weft_api::{ApiError, Finding, Problem, Response};
-use weft_fastpath::vip::{DesiredVips, Nics};
+use weft_fastpath::vip::Nics;
 use weft_fastpath::{
-    AttachedLink, Component, Enforcement, MacAddr, Nic, PortId, Problems, Remote,
-    SecondaryInterfaces,
+    AttachedLink, Component, MacAddr, Nic, PortId, Problems, Remote, SecondaryInterfaces,
 };
 use weft_gossip::PeerName;
 
-use super::{DesiredHost, KernelReport};
+use super::{DesiredContainer, DesiredHost, KernelReport};
 use crate::api::{CallId, Reply, done};
 
 /// A change of the desired kernel state, relative to the previous update.
@@ -30,12 +29,10 @@ use crate::api::{CallId, Reply, done};
 pub struct KernelUpdate {
     /// The generation, which counts from 1 in each run.
     pub generation: u64,
-    /// The links and the firewall of this host; `None` if they are unchanged.
+    /// The skeleton of this host's links and firewall; `None` if it is unchanged.
     pub host: Option<Arc<DesiredHost>>,
-    /// The policy rules, if only the addresses in their sets have changed.
-    pub enforcement: Option<Arc<Enforcement>>,
-    /// The VIPs, if only their backends or egress clients have changed.
-    pub vips: Option<Box<DesiredVips>>,
+    /// The local containers that have changed; `None` for one that is gone.
+    pub containers: BTreeMap<PortId, Option<Arc<DesiredContainer>>>,
     /// The peers that have changed; `None` for one that is gone.
     pub remotes: BTreeMap<PeerName, Option<Remote>>,
     /// Container links to remove. Unknown links are never removed implicitly, because the state may
@@ -188,7 +185,7 @@ pub(crate) struct UpdateTracker {
     sent: u64,
     /// Whether this host's links or firewall may have changed since the last update was sent.
     is_host_due: bool,
-    /// The links and the firewall that the reconciler has.
+    /// The skeleton that the reconciler has.
     host: Option<Arc<DesiredHost>>,
     next: KernelUpdate,
     /// The held calls, each with the generation that it waits for.
@@ -213,25 +210,12 @@ impl UpdateTracker {
                 return;
             }
         }
-        if let KernelReport::Attached(..) = report {
-            // The reconciler creates every link up, so a port that is down must be sent again.
-            let outdated = self
-                .host
-                .take_if(|host| host.links.ports.values().any(|port| !port.up));
-            self.is_host_due |= outdated.is_some();
-            return;
-        }
         self.is_host_due |= matches!(report, KernelReport::Applied(_));
     }
 
-    /// Notes that the address sets of the policy rules have changed, and nothing else about them.
-    pub(crate) fn change_address_sets(&mut self, enforcement: Arc<Enforcement>) {
-        self.next.enforcement = Some(enforcement);
-    }
-
-    /// Notes that the backends or egress clients of VIPs have changed, and nothing else about them.
-    pub(crate) fn change_backends(&mut self, vips: DesiredVips) {
-        self.next.vips = Some(Box::new(vips));
+    /// Notes that a local container has changed or is gone.
+    pub(crate) fn change_container(&mut self, id: PortId, desired: Option<Arc<DesiredContainer>>) {
+        self.next.containers.insert(id, desired);
     }
 
     /// Notes that a peer has changed or is gone.
@@ -269,7 +253,7 @@ impl UpdateTracker {
         }
     }
 
-    /// Whether [`Self::finish_next`] needs the links and the firewall.
+    /// Whether [`Self::finish_next`] needs the skeleton.
     pub(crate) fn needs_host(&self) -> bool {
         self.is_host_due
     }
@@ -278,16 +262,6 @@ impl UpdateTracker {
     /// it.
     pub(crate) fn finish_next(&mut self, host: Option<DesiredHost>) -> Option<KernelUpdate> {
         self.is_host_due = false;
-        let next = &mut self.next;
-        if let Some(sent) = &mut self.host {
-            if let Some(enforcement) = &next.enforcement {
-                Arc::make_mut(sent).enforcement = Arc::clone(enforcement);
-            }
-            if let Some(vips) = &next.vips {
-                Arc::make_mut(sent).rules.vips.clone_from(vips);
-            }
-        }
-
         let host = host.map(Arc::new);
         let host = host.filter(|host| self.host.as_ref() != Some(host));
         let is_awaited = self
@@ -296,11 +270,7 @@ impl UpdateTracker {
             .any(|(generation, ..)| *generation > self.sent);
         if host.is_some() {
             self.host.clone_from(&host);
-            // `host` includes both. The reconciler would merge these first, and then miss their
-            // changes when it compares `host` with the previous one.
-            next.enforcement = None;
-            next.vips = None;
-        } else if *next == KernelUpdate::default() && !is_awaited {
+        } else if self.next == KernelUpdate::default() && !is_awaited {
             return None;
         }
         self.sent += 1;

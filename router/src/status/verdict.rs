@@ -100,7 +100,7 @@ fn pairs(overview: &Overview<'_>, from: &str, to: &str) -> Result<Vec<(IpAddr, I
     let resolved = overview.policies.resolved();
     let pods = overview.policies.pods();
     let workloads = Workloads::new(
-        overview.containers,
+        overview.snapshot,
         overview.names,
         overview.others,
         overview.settings,

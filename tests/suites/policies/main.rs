@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::Range;
 
 use rayon::prelude::*;
-use weft_fastpath::{BridgeName, Enforcement, HostNetworks, Marks, Member};
+use weft_fastpath::{BridgeName, Compiler, Fact, Marks, Member};
 use weft_nftables::{Table, state};
 use weft_policy::{Connection, Kind, Object, Objects, Protocol};
 
@@ -38,35 +38,28 @@ fn hosts(objects: &Objects, version: u64) -> [Option<Table>; 2] {
         "{:?}",
         policies.problems
     );
-    [0..5, 5..9].map(|here| {
-        Enforcement::new(
-            &BridgeName::default(),
-            &HostNetworks::default(),
-            &policies,
-            &members(objects, here),
-            &[],
-            &Marks::new(version),
-        )
-        .packets_to_write()
-    })
+    [0..5, 5..9].map(|here| table(&policies, members(objects, here), [], version))
 }
 
 /// The table of the first host when it forwards clients of published addresses to the pods of the
 /// other.
 fn ingress(objects: &Objects) -> Option<Table> {
-    let (here, backends) = (
-        members(objects, 0..5),
-        Vec::from_iter(members(objects, 5..9).into_values()),
-    );
-    Enforcement::new(
-        &BridgeName::default(),
-        &HostNetworks::default(),
-        &objects.resolve(),
-        &here,
-        &backends,
-        &Marks::new(1),
-    )
-    .packets_to_write()
+    let backends = members(objects, 5..9).into_values();
+    table(&objects.resolve(), members(objects, 0..5), backends, 1)
+}
+
+/// The policy table of a host with these local containers and remote backends.
+fn table(
+    policies: &weft_policy::Policies,
+    here: BTreeMap<String, Member>,
+    backends: impl IntoIterator<Item = Member>,
+    version: u64,
+) -> Option<Table> {
+    let local = here.into_iter().map(|(port, one)| Fact::Local(port, one));
+    let facts = Vec::from_iter(local.chain(backends.into_iter().map(Fact::Backend)));
+    let (bridge, networks) = (BridgeName::default(), weft_policy::Networks::default());
+    let compiler = Compiler::new(&bridge, &networks, policies, &facts, &Marks::new(version));
+    compiler.enforcement().packets_to_write()
 }
 
 /// The pods at these positions, by their host veths.
@@ -350,18 +343,8 @@ fn link_local_addresses_do_not_bypass_a_rule_that_denies() {
             for (at, member) in (1..).zip(here.values_mut()) {
                 member.addresses.insert(link_local(at));
             }
-            let host = Enforcement::new(
-                &BridgeName::default(),
-                &HostNetworks::default(),
-                &objects.resolve(),
-                &here,
-                &[],
-                &Marks::new(1),
-            );
-            let passes = lets(
-                &host.packets_to_write(),
-                &mut first(link_local(1), link_local(2), PORTS[0]),
-            );
+            let host = table(&objects.resolve(), here, [], 1);
+            let passes = lets(&host, &mut first(link_local(1), link_local(2), PORTS[0]));
             assert_eq!(passes, action == "Accept", "{tier} {direction} {action}");
         }
     }

@@ -4,19 +4,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::Arc;
 
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use rayon::prelude::*;
 use weft_api::{PolicyUpdate, SentPolicies};
-use weft_fastpath::{BridgeName, Enforcement, HostNetworks, Marks, Member};
+use weft_fastpath::{BridgeName, Compiler, Fact, Marks, Member};
 use weft_kube::confirmation::Namespace;
 use weft_kube::pods::CachedPod;
 use weft_kube::policies::{CachedNode, Cluster, Updates};
 use weft_policy::{
-    Endpoint, Leases, Lessee, Object, Objects, PackedLabels, Pod, PodIndex, Policies, labels,
+    Endpoint, Leases, Lessee, Networks, Object, Objects, PackedLabels, Pod, PodIndex, Policies,
+    labels,
 };
 use weft_tests::policies::{Situation, cluster};
 
@@ -211,7 +211,7 @@ impl World {
     }
 
     /// Builds the rules for the local pods.
-    fn enforce(&self, policies: &Policies) -> Enforcement {
+    fn enforce(&self, policies: &Policies) -> Compiler {
         let local = self.pods().filter(|(_, pod)| pod.local_uid.is_some());
         let members = local.zip(0..).map(|((name, _), number)| {
             let own = policies
@@ -224,14 +224,13 @@ impl World {
                 other_ports: Vec::new(),
                 endpoints: own.map(|(_, index)| index).collect(),
             };
-            (format!("wv{number}"), member)
+            Fact::Local(format!("wv{number}"), member)
         });
-        Enforcement::new(
+        Compiler::new(
             &BridgeName::default(),
-            &HostNetworks::default(),
+            &Networks::default(),
             policies,
-            &members.collect(),
-            &[],
+            &Vec::from_iter(members),
             &Marks::new(1),
         )
     }
@@ -242,7 +241,7 @@ impl World {
 struct Router {
     index: PodIndex,
     policies: Policies,
-    enforcement: Arc<Enforcement>,
+    compiler: Compiler,
     /// How many set elements have changed without a rebuild.
     moves: usize,
 }
@@ -262,15 +261,20 @@ impl Router {
         }
         if update.policies.is_some() {
             self.index.fill(&mut self.policies, &update.nodes);
-            self.enforcement = Arc::new(world.enforce(&self.policies));
+            self.compiler = world.enforce(&self.policies);
         }
-        let moved: Vec<IpAddr> = self.index.addresses.changes().collect();
+        let moved: BTreeSet<IpAddr> = self.index.addresses.changes().collect();
+        let facts = |policies: &Policies| {
+            Vec::from_iter(
+                moved
+                    .iter()
+                    .map(|one| Fact::Endpoints(*one, policies.at(*one))),
+            )
+        };
+        let before = facts(&self.policies);
         self.index.addresses.apply_changes(&mut self.policies);
-        for address in moved {
-            self.moves += self
-                .enforcement
-                .move_address(address, &self.policies.at(address));
-        }
+        let elements = self.compiler.update(&before, &facts(&self.policies));
+        self.moves += elements.expect("an IPv4 address needs no new rule");
     }
 }
 
@@ -308,7 +312,10 @@ fn check(seed: u64) -> usize {
         router.handle(&update, &world);
         let full = world.resolve_in_full();
         assert!(
-            router.enforcement.has_same_tables(&world.enforce(&full)),
+            router
+                .compiler
+                .enforcement()
+                .has_same_tables(world.enforce(&full).enforcement()),
             "WEFT_SEED={seed}, batch {batch}: {:?} is not {full:?}",
             router.policies
         );

@@ -161,7 +161,7 @@ impl Router {
             trusted_subnets: Vec::new(),
             vni: launch.fastpath.then_some(VNI),
             remotes: Remotes::new(remotes, local.links.mac),
-            local: local.into(),
+            local,
             inherited: Fdb::default(),
             native: launch.features.native_routing.then(|| {
                 NativeRouting::new(

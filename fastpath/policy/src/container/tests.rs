@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::*;
 use crate::{Connection, Kind, Protocol};
 
-/// Containers at 10.0.0.1 to 10.0.0.5, and a Kubernetes pod at 10.0.0.6, with one policy named `p`.
+/// Containers at 10.0.0.1 to 10.0.0.5, with one policy named `p`.
 fn objects(namespace: &str, spec: Value) -> Objects {
     let containers = [
         (None, "db"),
@@ -33,10 +33,7 @@ fn objects(namespace: &str, spec: Value) -> Objects {
             address(at),
         )
     };
-    let pods = (1..)
-        .zip(containers)
-        .map(container)
-        .chain([Pod::unselectable("pod".into(), address(6))]);
+    let pods = (1..).zip(containers).map(container);
     let policy = Object {
         kind: Kind::NetworkPolicy,
         namespace: namespace.into(),
@@ -149,12 +146,4 @@ fn a_selector_without_effect_is_named_with_its_label() {
     ] {
         assert_eq!(objects(namespace, spec).unmatched(), [expected]);
     }
-}
-
-#[test]
-fn an_unselectable_pod_keeps_an_endpoint_of_its_own() {
-    let policies = objects("", json!({})).resolve();
-    assert_eq!(policies.at([10, 0, 0, 6].into()), [5]);
-    assert_eq!(policies.endpoints[5].name, "(none)/pod");
-    assert!(!policies.endpoints[5].is_shared());
 }

@@ -36,7 +36,12 @@ fn plan_filter(desired: Option<&Filter>, state: &TableState) -> Vec<TableChange>
         (pipeline::FILTER_INPUT, desired.map(Filter::table)),
         (pipeline::POLICY_FORWARD, None),
     ];
-    ruleset::plan(pipeline::PACKETS, parts, state.table.as_ref())
+    ruleset::plan(
+        pipeline::PACKETS,
+        parts,
+        Table::default(),
+        state.table.as_ref(),
+    )
 }
 
 fn lines(changes: &[TableChange]) -> Vec<String> {

@@ -75,6 +75,7 @@ fn plan_policy(
         let found = actual.tables.get(table.what);
         let on = Observed {
             found: found.and_then(|state| state.table.as_ref()),
+            written: None,
             host: &HostRouting::default(),
             conntrack_limits: None,
             others_translate: &|| false,

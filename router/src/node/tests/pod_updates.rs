@@ -124,6 +124,7 @@ fn a_remote_pod_changes_only_the_sets_that_select_it() {
         "denied by shop/web (ingress)"
     );
 
+    let before = shop.bench.node.desired_host().enforcement;
     let outputs = shop.set_pod(1, shop.front);
     let [
         Output::Reply(..),
@@ -134,7 +135,8 @@ fn a_remote_pod_changes_only_the_sets_that_select_it() {
     else {
         panic!("{outputs:?}");
     };
-    assert!(update.host.is_none() && update.enforcement.is_some());
+    let after = &update.host.as_ref().unwrap().enforcement;
+    assert!(*after != before && after.differs_only_in_elements(&before));
     assert_eq!(
         shop.bench.evaluate("shop/1", "shop/web", "80").unwrap(),
         "allowed"

@@ -202,7 +202,7 @@ fn elections_and_plans_follow_every_change_of_the_peers() {
 }
 
 #[test]
-fn a_further_remote_backend_changes_neither_the_policy_chains_nor_the_host() {
+fn a_further_remote_backend_changes_only_set_elements_of_the_policies() {
     let mut bench = Bench::with(published());
     bench.call(apply(&[deny_all()]));
     backends_as_owner(&mut bench);
@@ -267,8 +267,9 @@ fn a_further_remote_backend_changes_neither_the_policy_chains_nor_the_host() {
                 None
             }
         });
+        let after = &update.unwrap().host.unwrap().enforcement;
         assert_eq!(
-            update.unwrap().host.is_none(),
+            after.differs_only_in_elements(&before),
             is_small,
             "backend {number}, running: {runs}"
         );

@@ -4,7 +4,8 @@ use std::net::Ipv4Addr;
 
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
-use weft_fastpath::{BridgeName, Uplink};
+use weft_api::Host;
+use weft_fastpath::{BridgeName, HostRules, Uplink};
 
 use super::*;
 
@@ -16,15 +17,16 @@ fn alone() -> DesiredKernel {
         listen: None,
         trusted_subnets: Vec::new(),
         vni: Some(1),
-        local: Arc::new(DesiredHost {
+        local: DesiredHost {
             host: Host::default(),
             links: Desired::new(BridgeName::default(), mac, 1450),
             container_mtu: 1450,
-            names: BTreeMap::new(),
+            own_addresses: BTreeSet::new(),
+            containers: BTreeMap::new(),
             rules: HostRules::default(),
             enforcement: Arc::default(),
             policy_hash: None,
-        }),
+        },
         remotes: Remotes::new(BTreeMap::new(), mac),
         inherited: Fdb::default(),
         native: None,
@@ -39,9 +41,9 @@ fn an_inherited_neighbour_entry_ends_when_this_host_takes_its_address() {
         .map(|address| (address.into(), MacAddr::from_ip(address)))
         .into();
     let mut host = DesiredHost::clone(&desired.local);
-    host.rules.local_addresses.insert(taken);
+    host.own_addresses.insert(taken);
     let mut changed = Changed::default();
-    desired.replace_host(Arc::new(host), &mut changed);
+    desired.change_local(Some(Arc::new(host)), BTreeMap::new(), &mut changed);
     assert!(changed.entries);
     assert_eq!(
         desired
