@@ -6,7 +6,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
-use crate::table::{Element, Name};
+use crate::table::Element;
 
 /// The number of consecutive addresses in one bitmap.
 const WIDTH: u8 = 128;
@@ -58,17 +58,6 @@ impl Elements {
         self.bitmap(first) & bit != 0
     }
 
-    /// Returns the element that a kernel's set cannot hold together with this one: itself, or
-    /// another jump for the same address.
-    pub fn with_key_of(&self, element: &Element) -> Option<Element> {
-        let Element::Chain(address, _) = element else {
-            return self.contains(element).then(|| element.clone());
-        };
-        let first = Element::Chain(*address, Name::default());
-        let next = self.others.range(first..).next();
-        next.filter(|next| next.has_key_of(element)).cloned()
-    }
-
     /// Whether the set has no elements.
     pub fn is_empty(&self) -> bool {
         self.addresses.is_empty() && self.others.is_empty()
@@ -106,16 +95,6 @@ impl Elements {
 
     fn bitmap(&self, first: IpAddr) -> u128 {
         self.addresses.get(&first).copied().unwrap_or_default()
-    }
-}
-
-impl Element {
-    /// Whether both are equal, or are jumps for the same address.
-    pub fn has_key_of(&self, other: &Self) -> bool {
-        match (self, other) {
-            (Self::Chain(one, _), Self::Chain(other, _)) => one == other,
-            _ => self == other,
-        }
     }
 }
 

@@ -8,7 +8,8 @@
 //! ```
 //!
 //! [`Compiler::update`] changes only elements, in the same way for local and remote containers. The
-//! skeleton must be built again when a need gets its first container, or loses its last.
+//! skeleton must be built again when a need gets its first container or loses its last, and for the
+//! first IPv6 address.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use weft_policy::{Direction, Networks, Policies};
 
 use super::chains::{Chains, Entrances};
 use super::conditions::Groups;
-use super::elements::{Hidden, Placed, Target};
+use super::elements::{Claim, Claims, Placed, Target};
 use super::facts::{self, Fact, Member, Need, Needs};
 use super::networks::Layout;
 use super::rules::Rules;
@@ -35,7 +36,7 @@ pub struct Compiler {
     entrances: Entrances,
     groups: Groups,
     layout: Layout,
-    hidden: Hidden,
+    claims: Claims,
     enforcement: Enforcement,
 }
 
@@ -73,7 +74,7 @@ impl Compiler {
             entrances,
             groups,
             layout,
-            hidden: Hidden::default(),
+            claims: Claims::default(),
             enforcement,
         };
         for fact in facts {
@@ -87,8 +88,8 @@ impl Compiler {
         this
     }
 
-    /// Replaces some facts. Returns how many elements have changed; `None`, without a change, if
-    /// the new facts need another skeleton.
+    /// Replaces some facts. Returns how many claims to elements have come or gone; `None`,
+    /// without a change, if the new facts need another skeleton.
     pub fn update(&mut self, before: &[Fact], after: &[Fact]) -> Option<usize> {
         let needs = difference(before, after, |fact| fact.needs(&self.selectors));
         let keeps_needs = needs.iter().all(|(need, change)| {
@@ -103,13 +104,10 @@ impl Compiler {
         }
 
         let mut changed = 0;
-        for (placed, change) in difference(before, after, |fact| self.place(fact).0) {
+        for (claim, change) in difference(before, after, |fact| self.place(fact)) {
             for _ in 0..change.abs() {
-                changed += usize::from(if change > 0 {
-                    self.hidden.insert(&mut self.enforcement, placed.clone())
-                } else {
-                    self.hidden.remove(&mut self.enforcement, &placed)
-                });
+                let rules = &mut self.enforcement;
+                changed += usize::from(self.claims.set(rules, claim.clone(), change > 0));
             }
         }
         Some(changed)
@@ -128,13 +126,13 @@ impl Compiler {
     }
 
     fn insert(&mut self, fact: &Fact) {
-        for placed in self.place(fact).0 {
-            self.hidden.insert(&mut self.enforcement, placed);
+        for claim in self.place(fact) {
+            self.claims.set(&mut self.enforcement, claim, true);
         }
     }
 
     /// Returns the elements of a fact.
-    fn place(&self, fact: &Fact) -> Placed {
+    fn place(&self, fact: &Fact) -> Vec<Claim> {
         let mut placed = Placed::default();
         match fact {
             Fact::Local(port, member) => {
@@ -157,7 +155,7 @@ impl Compiler {
                 self.layout.place(*address, membership, &mut placed);
             }
         }
-        placed
+        placed.into_claims(fact.port().unwrap_or_default())
     }
 
     fn place_isolated(

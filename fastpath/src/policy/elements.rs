@@ -1,13 +1,14 @@
 //! Keeps count of the containers behind each set element.
 //!
 //! Several containers can have the same element, as the links of one Docker container have its
-//! address on the gateway bridge. It stays until the last of them has gone. Such cases are rare, so
-//! only the copies beyond the first are counted.
+//! address on the gateway bridge. It stays until the last of them has gone.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::net::IpAddr;
 use std::sync::Arc;
 
-use weft_nftables::{Element, Elements};
+use weft_nftables::{Element, Elements, Name};
 
 use super::Enforcement;
 
@@ -22,7 +23,7 @@ pub(super) enum Target {
     Isolated,
 }
 
-/// Elements, each with its set. Those of a set that the skeleton lacks are not needed.
+/// Elements, each with its set. One for a set that the skeleton lacks is ignored.
 #[derive(Default)]
 pub(super) struct Placed(pub(super) Vec<(Target, Element)>);
 
@@ -36,70 +37,89 @@ impl Placed {
     }
 }
 
-/// How many copies of each element the sets do not show: duplicates, and jumps that have lost to
-/// another for the same address. The greatest chain name wins, whichever came first.
-#[derive(Debug, Default)]
-pub(super) struct Hidden(BTreeMap<(Target, Element), usize>);
+/// One container's need for one element.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Claim {
+    target: Target,
+    element: Element,
+    /// For a jump, the host veth of the container.
+    port: Name,
+}
 
-impl Hidden {
-    /// Adds one copy of an element. Returns whether the set exists.
-    pub(super) fn insert(
-        &mut self,
-        enforcement: &mut Enforcement,
-        (target, element): (Target, Element),
-    ) -> bool {
+impl Placed {
+    /// Returns the elements as the claims of the container behind `port`.
+    pub(super) fn into_claims(self, port: &str) -> Vec<Claim> {
+        let port = Name::from(port);
+        let claim = |(target, element)| Claim {
+            target,
+            port: if matches!(element, Element::Chain(..)) {
+                port.clone()
+            } else {
+                Name::default()
+            },
+            element,
+        };
+        self.0.into_iter().map(claim).collect()
+    }
+}
+
+/// The claims that the sets do not show.
+#[derive(Debug, Default)]
+pub(super) struct Claims {
+    /// How many claims an element has beyond the first.
+    copies: BTreeMap<(Target, Element), usize>,
+    /// The host veth and the jump of each claim to an address, in ascending order. A map holds one
+    /// jump for an address. The last host veth wins, so that no edit of a policy changes whose
+    /// policies apply.
+    jumps: BTreeMap<(Target, IpAddr), Vec<(Name, Element)>>,
+}
+
+impl Claims {
+    /// Adds a claim, or withdraws it. Returns whether its set exists.
+    pub(super) fn set(&mut self, enforcement: &mut Enforcement, claim: Claim, holds: bool) -> bool {
+        let Claim {
+            target,
+            element,
+            port,
+        } = claim;
         let Some(set) = enforcement.elements_mut(&target) else {
             return false;
         };
-        let loser = match set.with_key_of(&element) {
-            None => {
-                set.insert(element);
-                return true;
+        if let Element::Chain(address, _) = element {
+            self.set_jump(set, (target, address), (port, element), holds);
+        } else if holds && !set.contains(&element) {
+            set.insert(element);
+        } else {
+            match self.copies.entry((target, element)) {
+                entry if holds => *entry.or_default() += 1,
+                Entry::Occupied(mut count) if *count.get() > 1 => *count.get_mut() -= 1,
+                Entry::Occupied(count) => _ = count.remove(),
+                Entry::Vacant(last) => set.remove(&last.key().1),
             }
-            Some(rival) if rival < element => {
-                set.remove(&rival);
-                set.insert(element);
-                rival
-            }
-            Some(_) => element,
-        };
-        *self.0.entry((target, loser)).or_default() += 1;
+        }
         true
     }
 
-    /// Removes one copy of an element. Returns whether the set exists.
-    pub(super) fn remove(
+    fn set_jump(
         &mut self,
-        enforcement: &mut Enforcement,
-        placed: &(Target, Element),
-    ) -> bool {
-        let (target, element) = placed;
-        let Some(set) = enforcement.elements_mut(target) else {
-            return false;
-        };
-        if self.take(placed) {
-            return true;
+        map: &mut Elements,
+        key: (Target, IpAddr),
+        jump: (Name, Element),
+        holds: bool,
+    ) {
+        let mut all = self.jumps.remove(&key).unwrap_or_default();
+        if let Some((_, winner)) = all.last() {
+            map.remove(winner);
         }
-        set.remove(element);
-        let next = self.0.range(..placed).next_back().map(|(next, _)| next);
-        let heir = next.filter(|(own, next)| own == target && next.has_key_of(element));
-        if let Some(heir) = heir.cloned() {
-            self.take(&heir);
-            set.insert(heir.1);
+        match all.binary_search(&jump) {
+            Ok(at) | Err(at) if holds => all.insert(at, jump),
+            Ok(at) => _ = all.remove(at),
+            Err(_) => {}
         }
-        true
-    }
-
-    /// Removes a hidden copy, if there is one.
-    fn take(&mut self, placed: &(Target, Element)) -> bool {
-        let Some(count) = self.0.get_mut(placed) else {
-            return false;
-        };
-        *count -= 1;
-        if *count == 0 {
-            self.0.remove(placed);
+        if let Some((_, winner)) = all.last() {
+            map.insert(winner.clone());
+            self.jumps.insert(key, all);
         }
-        true
     }
 }
 

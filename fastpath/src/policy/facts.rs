@@ -25,9 +25,9 @@ pub enum Fact {
     Backend(Member),
     /// This host veth is on a private network.
     Private(String, PrivatePort),
-    /// It runs on this host, and is on the shared network.
+    /// It runs on this host, and is on the shared network, while the cluster has a private one.
     Shared,
-    /// This address, on any host, belongs to these `Policies::endpoints`.
+    /// This address, on any host, belongs to these `Policies::endpoints`, and to no others.
     Endpoints(IpAddr, Vec<u32>),
     /// This address, on any host, is on these networks.
     Networks(IpAddr, Arc<Membership>),
@@ -87,6 +87,14 @@ pub(super) enum Need {
 pub(super) type Needs = BTreeSet<Need>;
 
 impl Fact {
+    /// Returns the host veth that it is about.
+    pub(super) fn port(&self) -> Option<&str> {
+        match self {
+            Self::Local(port, _) | Self::Private(port, _) => Some(port),
+            Self::Backend(_) | Self::Shared | Self::Endpoints(..) | Self::Networks(..) => None,
+        }
+    }
+
     pub(super) fn needs(&self, selectors: &Selectors) -> Vec<Need> {
         match self {
             Self::Local(_, member) => local_needs(member, selectors.local(&member.endpoints)),

@@ -193,6 +193,38 @@ fn policies_that_come_back_do_not_trust_what_they_have_allowed_before() {
 }
 
 #[test]
+fn the_same_link_decides_for_a_shared_address_whatever_the_policies_say() {
+    let alias = IpAddr::from([172, 18, 0, 2]);
+    let link = |at| {
+        let mut member = member(at);
+        member.addresses.insert(alias);
+        Fact::Local(format!("wv{at}"), member)
+    };
+    for port in 1..20 {
+        let mut odd = isolate("odd", "even");
+        odd["ingress"][0]["ports"] = json!([{"port": port}]);
+        let objects = objects(2, &[("odd", odd), ("even", isolate("even", "odd"))]);
+        let compiler = compile(&objects, &[link(2), link(1)]);
+        let table = compiler.enforcement().packets_to_write().unwrap();
+        assert_eq!(
+            ingress_chain(&table, alias),
+            ingress_chain(&table, [10, 0, 0, 2].into())
+        );
+    }
+}
+
+fn ingress_chain(table: &Table, address: IpAddr) -> String {
+    let mut jumps = table.sets["ingress-4-to"].elements.iter();
+    let found = jumps.find_map(|element| {
+        let Element::Chain(own, name) = element else {
+            return None;
+        };
+        (own == address).then_some(name)
+    });
+    found.unwrap().into()
+}
+
+#[test]
 fn rules_are_not_copied_for_each_container_with_other_policies() {
     let rules: Vec<Value> = (1..=200)
         .map(|port| json!({"ports": [{"port": port}]}))
@@ -232,18 +264,7 @@ fn a_remote_backend_is_enforced_even_if_local_containers_share_a_chain() {
     let compiler = compile(&objects, &[local(1), local(2), Fact::Backend(member(3))]);
     let enforcement = compiler.enforcement();
     let table = enforcement.packets_to_write().unwrap();
-    let chain_of = |at: u8| {
-        let name = table.sets["ingress-4-to"]
-            .elements
-            .iter()
-            .find_map(|element| {
-                let Element::Chain(address, name) = element else {
-                    return None;
-                };
-                (address == IpAddr::from([10, 0, 0, at])).then_some(name)
-            });
-        &table.chains[name.unwrap().as_str()]
-    };
+    let chain_of = |at: u8| &table.chains[&ingress_chain(&table, [10, 0, 0, at].into())];
     assert_eq!(chain_of(1), chain_of(2));
     // A shared chain drops only packets to the containers that it was built for.
     let last = chain_of(3).rules.last().unwrap();
