@@ -418,7 +418,8 @@ impl PolicyEngine {
         self.applied.population.update(removed, added);
     }
 
-    /// Follows a change of the host's other interfaces. Those of each container come with it.
+    /// Follows a change of the host's other interfaces. A container whose own have changed is
+    /// reported to [`Self::local_containers_changed`].
     pub(crate) fn interfaces_changed(
         &mut self,
         before: &SecondaryInterfaces,
@@ -625,7 +626,7 @@ impl PolicyEngine {
         }
     }
 
-    /// Returns how many set elements have changed; `None` if the rules must be compiled instead.
+    /// Returns how many set elements were touched; `None` if the rules must be compiled instead.
     fn change_elements(&mut self, changes: Changes, workloads: &Workloads<'_>) -> Option<usize> {
         if self.changed {
             return None;

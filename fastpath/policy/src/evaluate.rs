@@ -68,7 +68,20 @@ impl Connection {
         direction: Direction,
     ) -> Result<(), Denial<'a>> {
         let ends = [policies.at(self.client), policies.at(self.server)];
-        let [client, server] = &ends;
+        self.evaluate_between(policies, &ends, direction)
+    }
+
+    /// Does the same for a client and a server with these endpoint indices.
+    ///
+    /// # Errors
+    /// As for [`Self::evaluate`].
+    pub fn evaluate_between<'a>(
+        &self,
+        policies: &'a Policies,
+        ends: &[Vec<u32>; 2],
+        direction: Direction,
+    ) -> Result<(), Denial<'a>> {
+        let [client, server] = ends;
         let own = match direction {
             Direction::Ingress => server,
             Direction::Egress => client,
@@ -81,7 +94,7 @@ impl Connection {
         let first_match = |tier| {
             in_tier(tier).find_map(|policy| {
                 let mut rules = policy.rules(direction)?.iter();
-                let rule = rules.find(|rule| self.matches(rule, policies, &ends, direction))?;
+                let rule = rules.find(|rule| self.matches(rule, policies, ends, direction))?;
                 Some((policy, rule.action))
             })
         };

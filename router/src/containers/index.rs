@@ -265,10 +265,18 @@ impl NameIndex {
 
     /// Returns a container that has this address.
     pub(crate) fn at(&self, address: IpAddr) -> Option<&Listed> {
-        let mut candidates = self
-            .candidates(key(address))
-            .map(|(_, container)| container);
-        candidates.find(|container| container.named.addresses.contains(&address))
+        self.all_at(address).next()
+    }
+
+    /// Returns the containers that have this address: several only during a move or a conflict.
+    pub(crate) fn all_at(&self, address: IpAddr) -> impl Iterator<Item = &Listed> {
+        let candidates = self.candidates(key(address)).map(|(_, one)| one);
+        candidates.filter(move |one| one.named.addresses.contains(&address))
+    }
+
+    /// Whether a container on another host has this address.
+    pub(crate) fn is_elsewhere(&self, address: IpAddr) -> bool {
+        self.all_at(address).any(|one| one.named.peer != self.me)
     }
 
     /// Whether any container has this full name.

@@ -30,7 +30,7 @@ impl Admitted {
         self.permit.as_ref().ok()
     }
 
-    /// Notes what the policies, which must have its addresses, forbid it.
+    /// Notes what the policies forbid it.
     pub(super) fn evaluate(&mut self, policies: &Policies) {
         let member = self.permit.as_ref().ok();
         let has_egress =
@@ -61,13 +61,12 @@ impl Admitted {
         self.membership.as_ref().is_some_and(|one| one.is_private)
     }
 
-    /// Returns what the rules must know about it. Networks count only if the cluster `has_private`
-    /// ones.
+    /// Returns what the rules must know about it. The shared network counts only if the cluster
+    /// `has_private` ones.
     pub(super) fn facts(&self, has_private: bool) -> impl Iterator<Item = Fact> + use<> {
         let member = self.member().cloned();
         let local = member.map(|member| Fact::Local(self.host_veth.clone(), member));
         let network = match &self.membership {
-            _ if !has_private => None,
             Some(membership) if membership.is_private => {
                 let port = PrivatePort {
                     addresses: BTreeSet::from_iter(self.addresses()),
@@ -75,6 +74,7 @@ impl Admitted {
                 };
                 Some(Fact::Private(self.host_veth.clone(), port))
             }
+            _ if !has_private => None,
             // Docker names a network before the container starts. Until then it counts for none, or
             // every start would write the private addresses of the cluster and remove them again.
             None if Identification::of(&self.container) == Identification::Pending => None,

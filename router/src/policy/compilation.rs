@@ -25,11 +25,13 @@ pub(super) struct Context<'a> {
     pub(super) demand: Demand,
 }
 
+/// The local containers that have changed, with `None` for one that has gone.
+type LocalChanges = BTreeMap<LinkKey, Option<Admitted>>;
+
 /// What has changed since the rules were last updated.
 pub(super) struct Changes {
-    /// The local containers, with `None` for one that has gone. `None` if nothing about this host
-    /// has changed.
-    pub(super) local: Option<BTreeMap<LinkKey, Option<Admitted>>>,
+    /// `None` if nothing about this host has changed.
+    pub(super) local: Option<LocalChanges>,
     /// The addresses that have other endpoints, or have become or ceased to be backends.
     pub(super) addresses: BTreeSet<IpAddr>,
     /// The networks that remote addresses have now.
@@ -72,6 +74,13 @@ impl Compilation {
                 this.duplicates.extend(repeated);
             }
         }
+        // The only private container may have lost its address to another.
+        if !this.resolved.networks.has_private() {
+            this.resolved.networks = Networks {
+                ranges: std::mem::take(&mut this.resolved.networks.ranges),
+                ..Networks::default()
+            };
+        }
         for address in &context.exemptions.backends {
             this.follow_backend(*address, &policies, context.exemptions);
         }
@@ -113,7 +122,7 @@ impl Compilation {
     }
 
     /// Applies the changes, with those of the endpoints' addresses in `sources`. Returns how many
-    /// set elements have changed. After `None`, the rules must be built anew.
+    /// set elements were touched. After `None`, the rules must be built anew.
     pub(super) fn update(
         &mut self,
         changes: Changes,
@@ -129,7 +138,7 @@ impl Compilation {
         self.add_addresses(&local, &mut addresses);
         let is_special =
             |address| self.duplicates.contains(address) || context.exemptions.is_trusting(*address);
-        if addresses.iter().any(is_special) {
+        if addresses.iter().any(is_special) || self.is_also_remote(&local, context.workloads) {
             return None;
         }
 
@@ -159,14 +168,21 @@ impl Compilation {
         Some(elements)
     }
 
-    /// Adds the old and new addresses of local containers, and the aliases of all `addresses`.
-    fn add_addresses(
-        &self,
-        local: &BTreeMap<LinkKey, Option<Admitted>>,
-        addresses: &mut BTreeSet<IpAddr>,
-    ) {
+    /// Returns the changed local containers, as they were and as they will be.
+    fn old_and_new<'a>(&'a self, local: &'a LocalChanges) -> impl Iterator<Item = &'a Admitted> {
         let old = local.keys().filter_map(|key| self.here.get(key));
-        for one in old.chain(local.values().flatten()) {
+        old.chain(local.values().flatten())
+    }
+
+    /// Whether a container on another host lists an address of a changed local one.
+    fn is_also_remote(&self, local: &LocalChanges, workloads: &Workloads<'_>) -> bool {
+        let mut addresses = self.old_and_new(local).flat_map(Admitted::addresses);
+        addresses.any(|own| workloads.names.is_elsewhere(own))
+    }
+
+    /// Adds the old and new addresses of local containers, and the aliases of all `addresses`.
+    fn add_addresses(&self, local: &LocalChanges, addresses: &mut BTreeSet<IpAddr>) {
+        for one in self.old_and_new(local) {
             addresses.extend(one.addresses());
             addresses.extend(one.aliases().map(|(alias, _)| alias));
         }
@@ -207,7 +223,7 @@ impl Compilation {
     /// and if a local container and another have the same address.
     fn follow_networks(
         &mut self,
-        local: &BTreeMap<LinkKey, Option<Admitted>>,
+        local: &LocalChanges,
         remote: BTreeMap<IpAddr, Option<Arc<Membership>>>,
     ) -> Option<()> {
         let mut new = local.values().flatten();
@@ -242,11 +258,7 @@ impl Compilation {
     }
 
     /// Replaces local containers. Fails if that changes the address blocks of a rule.
-    fn replace_local(
-        &mut self,
-        local: BTreeMap<LinkKey, Option<Admitted>>,
-        workloads: &Workloads<'_>,
-    ) -> Option<()> {
+    fn replace_local(&mut self, local: LocalChanges, workloads: &Workloads<'_>) -> Option<()> {
         for (key, after) in local {
             let before = self.here.remove(&key);
             if let Some(mut after) = after {

@@ -70,5 +70,8 @@ fn may_query_all(policies: &Policies, member: &Member, client: IpAddr) -> bool {
         server: Ipv4Addr::LOCALHOST.into(),
         port: Some((Protocol::Udp, DNS_PORT)),
     };
-    query.evaluate(policies).is_ok() && blocks.all(|block| block.except.is_empty())
+    // Another container may list the same address, and its policies do not count.
+    let ends = [member.endpoints.clone(), Vec::new()];
+    let verdict = query.evaluate_between(policies, &ends, Direction::Egress);
+    verdict.is_ok() && blocks.all(|block| block.except.is_empty())
 }

@@ -32,8 +32,11 @@ pub(super) struct NetworkTracker {
     /// The addresses of each host on its bridge.
     bridges: BTreeMap<PeerName, BTreeSet<IpAddr>>,
     changed_peers: BTreeSet<PeerName>,
-    /// The remote containers with a network that have come, gone or changed.
+    /// The remote containers that have come, gone or changed.
     moved: Vec<Arc<Listed>>,
+    /// Whether a remote container has had a network. From then on, those without one count too,
+    /// because they may hold its address.
+    has_seen_network: bool,
     /// The addresses that the previous run's rules kept private.
     formerly_private: BTreeSet<IpAddr>,
     /// The routed subnets.
@@ -54,8 +57,10 @@ impl NetworkTracker {
 
     pub(super) fn remote_containers_changed(&mut self, difference: &Difference) {
         let all = difference.removed.iter().chain(&difference.added);
-        let on_networks = all.filter(|one| one.named.network().is_some());
-        self.moved.extend(on_networks.cloned());
+        self.has_seen_network |= all.clone().any(|one| one.named.network().is_some());
+        if self.has_seen_network {
+            self.moved.extend(all.cloned());
+        }
     }
 
     /// Reads the addresses of the hosts that have changed. Returns whether any differ.
@@ -78,7 +83,14 @@ impl NetworkTracker {
     ) -> BTreeMap<IpAddr, Option<Arc<Membership>>> {
         let moved = std::mem::take(&mut self.moved);
         let mut moves = BTreeMap::new();
-        for (address, member) in moved.iter().flat_map(|one| placements(one, names)) {
+        // An address may have passed to another container that has listed it all along.
+        let rivals = moved.iter().flat_map(|one| {
+            let addresses = one.named.addresses.iter();
+            let all = addresses.flat_map(|address| names.all_at(*address));
+            all.filter(|other| other.mac != one.mac)
+        });
+        let all = moved.iter().map(Arc::as_ref).chain(rivals);
+        for (address, member) in all.flat_map(|one| placements(one, names)) {
             // A link-local address may have passed from one of these containers to another.
             let known: &mut Option<_> = moves.entry(address).or_default();
             *known = known.take().or(member);

@@ -169,8 +169,17 @@ impl History {
         self.bench.node.handle_other_interfaces(&self.others);
     }
 
+    /// A remote container may list the address of another, on either host.
     fn change_remote(&mut self) {
-        let address = Ipv4Addr::new(10, 32, 2, self.random.random_range(1..5));
+        let usual = Ipv4Addr::new(10, 32, 2, self.random.random_range(1..5));
+        let local = &self.bench.sent.as_ref().unwrap().local.rules;
+        let mut taken = Vec::from_iter(local.local_addresses.iter().copied());
+        taken.push(Ipv4Addr::new(10, 32, 2, 1));
+        let address = if self.random.random_bool(0.15) {
+            *taken.choose(&mut self.random).unwrap()
+        } else {
+            usual
+        };
         let endpoint = wire::Endpoint {
             addresses: vec![address.to_wire()],
             attached: true,
@@ -187,6 +196,8 @@ impl History {
             networks: own.networks,
             ..Default::default()
         };
+        let registration = self.random.random_bool(0.8).then_some(registration);
+        let registration = registration.unwrap_or_default();
         let runs = self.random.random_bool(0.7);
         let host = &mut self.peers[0].host;
         for (kind, value) in [
@@ -197,7 +208,7 @@ impl History {
                 registration.encode_to_vec(),
             ),
         ] {
-            let id = codec::encode(&MacAddr::from_ip(address));
+            let id = codec::encode(&MacAddr::from_ip(usual));
             host.set(kind as u16, id, runs.then_some(value));
         }
         host.publish();
