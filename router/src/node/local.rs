@@ -477,7 +477,7 @@ impl LocalHost {
             let subnets = self.routes.plan().routes.keys();
             self.vips.set_routed_subnets(subnets.copied().collect());
         }
-        if self.vips.update_plan(&context).is_some() {
+        if self.vips.update_plan(&context) {
             self.policies.set_exemptions(&self.vips.plan().exemptions);
             updates.compare_host();
         }

@@ -139,8 +139,8 @@ impl VipController {
         &self.plan
     }
 
-    /// Recomputes the plan if its inputs have changed. Returns the previous one if that differs.
-    pub(crate) fn update_plan(&mut self, context: &PlanContext<'_>) -> Option<Plan> {
+    /// Recomputes the plan if its inputs have changed. Returns whether it differs.
+    pub(crate) fn update_plan(&mut self, context: &PlanContext<'_>) -> bool {
         self.outdated.plan |= self.hosts.update(context.network);
         self.outdated.plan |= self.is_catching_up != context.network.is_catching_up();
         self.is_catching_up = context.network.is_catching_up();
@@ -155,7 +155,7 @@ impl VipController {
             .iter()
             .any(|address| self.has_moved(*address, context.network));
         if !std::mem::take(&mut self.outdated.plan) {
-            return None;
+            return false;
         }
 
         // Until the peers' records have arrived, backends only seem to be missing.
@@ -171,8 +171,7 @@ impl VipController {
 
         let plan = self.compute_plan(context);
         log_moves(&self.plan.kernel, &plan.kernel);
-        let previous = std::mem::replace(&mut self.plan, plan);
-        (previous != self.plan).then_some(previous)
+        std::mem::replace(&mut self.plan, plan) != self.plan
     }
 
     /// Computes the plan from the elections and the containers of all hosts.
