@@ -6,7 +6,7 @@
 //! `bridge` table drops frames that the other cannot evaluate (see `frames`). A third part closes
 //! the port of every container that has no permit (see `permits` and `gateway`).
 //!
-//! The [`Compiler`] builds the rules once, and then changes only set elements for a container.
+//! The [`Compiler`] builds the rules, and changes only set elements for a further container.
 //!
 //! A container is *isolated* if a network policy selects it. It gets its *permit* once its
 //! policies, if any, are in place. Docker's private networks use the same tables (see `networks`).
@@ -116,7 +116,8 @@ impl Isolated<'_> {
 
 impl Enforcement {
     /// Whether `other` differs at most in the elements of its two tables, so that writing the
-    /// [`policy_parts`](crate::policy_parts) is enough.
+    /// [`policy_parts`](crate::policy_parts) is enough. The sets of senders and of private
+    /// ports must be equal too, because the latch and the permits depend on them.
     pub fn differs_only_in_elements(&self, other: &Self) -> bool {
         let rest = |all: &Self| Self {
             packets: None,

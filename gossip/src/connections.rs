@@ -388,8 +388,8 @@ impl Connections {
         }
     }
 
-    /// Sends a message that no resync can repeat. It goes out on every session, also on slow ones,
-    /// because the peer may just have closed the one that is active here.
+    /// Sends a message that no resync can repeat. The peer may just have closed the session that is
+    /// active here, so it goes out on all of them, also on slow ones.
     pub(crate) fn send_last(&mut self, message: &Message) {
         let bytes = message.encode();
         for connection in Vec::from_iter(self.links.keys().copied()) {

@@ -24,7 +24,7 @@ use crate::pipeline;
 const PERMITS: &str = "permits";
 
 /// Builds the part. `wanted` has the addresses of each container by its host veth, `needs_rules`
-/// tells that of a container, and `found` is the part in the kernel.
+/// tells whether one needs rules before its permit, and `found` is the part in the kernel.
 pub(super) fn part(
     wanted: &BTreeMap<String, BTreeSet<IpAddr>>,
     needs_rules: impl Fn(&str) -> bool,

@@ -169,8 +169,8 @@ pub(crate) fn opens(changes: &[TableChange], port: &str) -> bool {
     })
 }
 
-/// Builds the part. `needs_rules` tells that of a container by its host veth, and `found` is the
-/// part in the kernel.
+/// Builds the part. `needs_rules` tells whether the container behind a host veth needs rules before
+/// its permit, and `found` is the part in the kernel.
 pub(super) fn table(
     wanted: &Permits,
     needs_rules: impl Fn(&str) -> bool,

@@ -64,7 +64,8 @@ impl Rules {
     }
 
     /// Returns only the sets and chains that must change in a table that has the rules `written`.
-    /// `None` if those have another skeleton.
+    /// `None` if those have another skeleton. A change renews the conntrack mark, which the chain
+    /// `forward` holds.
     pub(crate) fn patch(&self, written: &Self, found: Option<&Table>) -> Option<Table> {
         if !self.has_skeleton_of(written) {
             return None;

@@ -69,7 +69,7 @@ impl SecondaryInterfaces {
         ports.flat_map(|port| &port.addresses).copied().collect()
     }
 
-    /// Returns the addresses that more than one port claims.
+    /// Returns the addresses that more than one port claims, also that of a closed container.
     pub fn disputed_addresses(&self) -> BTreeSet<IpAddr> {
         let mut claimants = BTreeMap::new();
         let mut disputed = BTreeSet::new();

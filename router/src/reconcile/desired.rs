@@ -6,7 +6,7 @@
 //!
 //! - `tables`, for the rules or policies of containers, and for a peer's address or permission to
 //!   use fastpath: [`DesiredKernel::ruleset`], including [`DesiredKernel::filter`].
-//! - `address_sets`, for a remote container that a policy names: its elements in the policy table.
+//! - `address_sets`, for a container whose labels a policy names: its elements in the policy table.
 //! - `backends`, for a remote backend or egress client of a VIP: the same, and the VIP tables.
 //! - `peers`, for anything about a peer: the FDB entries of this peer.
 //! - `links`, for the bridge, as when the first policy enables netfilter on it: the tables, and

@@ -194,7 +194,8 @@ pub(crate) struct UpdateTracker {
 }
 
 impl UpdateTracker {
-    /// Has the next update compare the links and the firewall with those that the reconciler has.
+    /// Has the next update look for changed containers, and compare the skeleton with the one that
+    /// the reconciler has.
     pub(crate) fn compare_host(&mut self) {
         self.is_host_due = true;
     }
@@ -253,7 +254,7 @@ impl UpdateTracker {
         }
     }
 
-    /// Whether [`Self::finish_next`] needs the skeleton.
+    /// Whether the containers must be compared, and [`Self::finish_next`] needs the skeleton.
     pub(crate) fn needs_host(&self) -> bool {
         self.is_host_due
     }

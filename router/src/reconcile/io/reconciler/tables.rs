@@ -46,7 +46,7 @@ pub(super) fn write(
     }
 }
 
-/// Updates only the parts that have the addresses of remote containers.
+/// Updates only the parts that have the addresses which policies name.
 pub(super) fn write_address_sets(
     fastpath: &mut Fastpath,
     desired: &DesiredKernel,
