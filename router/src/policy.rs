@@ -594,7 +594,7 @@ impl PolicyEngine {
         true
     }
 
-    /// Returns what has changed since the last call, as far as the rules can follow it in place.
+    /// Returns the changes since the last call that can be applied incrementally.
     fn take_changes(&mut self, names: &NameIndex) -> Changes {
         let mut addresses = std::mem::take(&mut self.changed_backends);
         let sources = [

@@ -100,7 +100,7 @@ pub struct Connection {
     socket: Result<Socket, Error>,
     /// The cached table, and the revision at which it was read.
     seen: Option<(u32, TableState)>,
-    /// How often the cache was filled from the kernel.
+    /// The number of table dumps so far. Each one replaces the cache.
     dumps: u64,
     revisions: SharedRevisions,
     /// The flags of [`PROTECTED`] that the table had when it was last read or written. Plans do not

@@ -1,4 +1,4 @@
-//! Compiles policies and networks into rules, and follows the containers that come and go.
+//! Compiles policies and networks into rules, and updates them as containers start and stop.
 //!
 //! ```text
 //!  policies, networks ──┐
@@ -89,7 +89,7 @@ impl Compiler {
     }
 
     /// Replaces some facts. Returns how many claims to elements have come or gone; `None`,
-    /// without a change, if the new facts need another skeleton.
+    /// without a change, if the chains or sets must be rebuilt.
     pub fn update(&mut self, before: &[Fact], after: &[Fact]) -> Option<usize> {
         let needs = difference(before, after, |fact| fact.needs(&self.selectors));
         let keeps_needs = needs.iter().all(|(need, change)| {

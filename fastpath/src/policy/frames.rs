@@ -93,7 +93,7 @@ pub(super) fn place(isolated: &Isolated<'_>, placed: &mut Placed) {
     }
 }
 
-/// Adds a port with each of its addresses to the sets with this stem.
+/// Adds a (port, address) element for each address to the IPv4 or IPv6 set named after `stem`.
 pub(super) fn place_addresses(
     stem: &str,
     port: &str,

@@ -16,7 +16,7 @@ use crate::drops::with_counters;
 use crate::names::BridgeName;
 use crate::pipeline;
 
-/// The set with the pairs of addresses between which an isolated container reaches itself.
+/// The set of (source, destination) pairs that belong to the same isolated container.
 const ITSELF: &str = "itself";
 
 /// Builds the `inet` table by adding the stages, maps and sets to `table`, which holds the

@@ -32,7 +32,7 @@ pub(crate) struct LocalContainer {
 }
 
 impl LocalContainer {
-    /// Whether its port is up, which it is not while an address is a duplicate.
+    /// Whether its bridge port is up. An address conflict takes the port down.
     pub(crate) fn is_connected(&self) -> bool {
         self.attachment.conflicts.is_empty()
     }

@@ -1,4 +1,4 @@
-//! The rules of this host, and the one way in which they follow a container on any host.
+//! The compiled policies of this host, with incremental updates for local and remote containers.
 //!
 //! [`Compilation::update`] lists the facts about the containers and addresses that have changed,
 //! applies the change, and lists them again. The [`Compiler`] turns the difference into set

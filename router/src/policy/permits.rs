@@ -204,7 +204,7 @@ impl Demand {
         let mut closed = here.clone().filter(is_closed);
         let ports = closed.clone().flat_map(|one| one.container.other_ports());
         let mut closed_elsewhere = BTreeSet::from_iter(ports.map(|port| port.host_veth.clone()));
-        // So do they while a running container joins a further network.
+        // A port shared with a permitted link stays open, as when a container joins a network.
         let open = here.clone().filter(|one| one.permit.is_ok());
         for port in open.clone().flat_map(|one| one.container.other_ports()) {
             closed_elsewhere.remove(&port.host_veth);

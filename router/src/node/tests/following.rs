@@ -169,7 +169,7 @@ impl History {
         self.bench.node.handle_other_interfaces(&self.others);
     }
 
-    /// A remote container may list the address of another, on either host.
+    /// Starts or stops a remote container, whose address may duplicate a local or remote one.
     fn change_remote(&mut self) {
         let usual = Ipv4Addr::new(10, 32, 2, self.random.random_range(1..5));
         let local = &self.bench.sent.as_ref().unwrap().local.rules;
