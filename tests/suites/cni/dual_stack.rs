@@ -130,7 +130,7 @@ fn a_pod_reaches_external_hosts_masqueraded_once_its_host_forwards() -> Result<(
         outside
             .netns()
             .ip("route add fd00:32::/96 via fd99::1 src fd99::9")?;
-        host.netns().ip("-6 neigh flush dev weft")?;
+        host.netns().flush_neighbours()?;
         wait_reaches(outside.netns(), pod, SOON)?;
 
         // Docker configures the host like this.

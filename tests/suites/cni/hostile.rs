@@ -399,7 +399,7 @@ fn attack(neighbourhood: &Neighbourhood, reason: &str, own: &str) -> Result<()> 
             )
         }
         "spoofed-arp" => {
-            netns.ip("neigh flush dev eth0")?;
+            netns.flush_neighbours()?;
             shout(netns, good.address(), 0, &[(far.address(), 9)])?;
             // Setting the MAC address again makes the kernel announce all addresses of the
             // interface.
@@ -453,7 +453,7 @@ fn a_pod_that_keeps_spoofing_harms_no_other_pod() -> Result<()> {
                 let honest = (0..).take_while(goes_on).try_for_each(|_| -> Result<()> {
                     // Each pod must resolve the other's address again, and only the real owner may
                     // reply.
-                    far.netns().ip("neigh flush dev eth0")?;
+                    far.netns().flush_neighbours()?;
                     for (from, to) in [(far, good), (good, far)] {
                         let answer = tcp_round_trip(from.netns(), to.address(), b"is it you?")?;
                         ensure!(

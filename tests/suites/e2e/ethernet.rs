@@ -58,7 +58,7 @@ impl Site {
                 &format!("{} resolves {address}", client.name()),
                 SOON,
                 || {
-                    client.netns().ip("neigh flush all")?;
+                    client.netns().flush_neighbours()?;
                     reaches(client.netns(), address)
                 },
             )?;

@@ -210,7 +210,7 @@ fn containers_learn_that_the_bridge_has_its_mac_address_back() -> Result<()> {
         // The other router is frozen too, or it would soon declare the path to the first one down.
         site.hosts.iter_mut().try_for_each(Host::freeze)?;
         site.run(&format!("ip link set weft address {wrong}"))?;
-        site.near.netns().ip("neighbour flush all")?;
+        site.near.netns().flush_neighbours()?;
         site.works()?;
         let believed = |near: &Container| {
             anyhow::Ok(near.netns().ip("neighbour show")?.matches(wrong).count())

@@ -132,7 +132,7 @@ fn a_container_that_is_over_its_limits_keeps_arp_and_mdns_and_costs_its_neighbou
         broadcast(quiet, 5353, b"quiet")?;
         deadline::until_true("ARP passes during the storm", SOON, || {
             (0..3).try_for_each(|_| broadcast(loud, PORT, b"storm"))?;
-            loud.netns().ip("neigh flush all")?;
+            loud.netns().flush_neighbours()?;
             reaches(loud.netns(), listener.address())
         })?;
         deadline::until_true("the rest arrives", SOON, || {

@@ -409,7 +409,7 @@ fn no_kind_of_packet_carries_data_to_or_from_an_isolated_container() -> Result<(
         apply(fabric, &host, &JAIL.replace("]}", "], ingress: [{}]}"))?;
         [&web, &other]
             .iter()
-            .try_for_each(|one| one.netns().ip("-6 neigh flush all").map(drop))?;
+            .try_for_each(|one| one.netns().flush_neighbours())?;
         wait_reaches(other.netns(), both(web.address())[1], LIMIT).map(drop)
     })
 }

@@ -54,7 +54,7 @@ fn fastpath_follows_a_dialled_vip_to_another_host() -> Result<()> {
         hosts[2]
             .netns()
             .ip(&format!("addr add {VIP}/24 dev eth0"))?;
-        hosts[1].netns().ip("neigh flush dev eth0")?;
+        hosts[1].netns().flush_neighbours()?;
         talk(&containers)?;
         deadline::until("all are back on fastpath", SOON, || {
             wait_all_on(&hosts, "fastpath").map(Some)

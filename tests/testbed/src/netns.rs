@@ -158,6 +158,17 @@ impl Netns {
         command::run(&mut ip, "", Duration::from_secs(10))?.success(&format!("ip {words}"))
     }
 
+    /// Deletes the dynamic ARP and NDP entries.
+    ///
+    /// # Errors
+    /// When `ip` keeps failing.
+    pub fn flush_neighbours(&self) -> Result<()> {
+        // `ip` fails if an entry that it has listed disappears before it is deleted. The kernel's
+        // garbage collection removes entries, and so does a router that announces a container.
+        let flush = || self.ip("neighbour flush all");
+        flush().or_else(|_| flush()).or_else(|_| flush()).map(drop)
+    }
+
     /// Runs a program inside the namespace.
     ///
     /// # Errors
