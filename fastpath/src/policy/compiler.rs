@@ -9,7 +9,7 @@
 //!
 //! [`Compiler::update`] changes only elements, in the same way for local and remote containers. The
 //! skeleton must be built again when a need gets its first container or loses its last, and for the
-//! first IPv6 address.
+//! first and the last IPv6 address.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -96,7 +96,8 @@ impl Compiler {
             let count = self.needs.get(need);
             count.is_some_and(|count| count + change > 0)
         });
-        if !keeps_needs || after.iter().any(|fact| self.lacks_ipv6_for(fact)) {
+        let lacks_ipv6 = !self.groups.has_ipv6 && after.iter().any(Fact::has_ipv6_endpoint);
+        if !keeps_needs || lacks_ipv6 {
             return None;
         }
         for (need, change) in needs {
@@ -116,13 +117,6 @@ impl Compiler {
     /// Returns the rules, without permits.
     pub fn enforcement(&self) -> &Enforcement {
         &self.enforcement
-    }
-
-    /// Whether this is the first IPv6 address of an endpoint, before which groups have no IPv6
-    /// rules.
-    fn lacks_ipv6_for(&self, fact: &Fact) -> bool {
-        !self.groups.has_ipv6
-            && matches!(fact, Fact::Endpoints(address, all) if address.is_ipv6() && !all.is_empty())
     }
 
     fn insert(&mut self, fact: &Fact) {

@@ -87,6 +87,11 @@ pub(super) enum Need {
 pub(super) type Needs = BTreeSet<Need>;
 
 impl Fact {
+    /// Whether it gives an endpoint an IPv6 address. Without any, groups have no IPv6 rules.
+    pub fn has_ipv6_endpoint(&self) -> bool {
+        matches!(self, Self::Endpoints(address, all) if address.is_ipv6() && !all.is_empty())
+    }
+
     /// Returns the host veth that it is about.
     pub(super) fn port(&self) -> Option<&str> {
         match self {

@@ -150,11 +150,14 @@ impl Compilation {
             }
         }
         if is_local {
-            self.replace_local(local, context.workloads)?;
+            self.replace_local(local, context)?;
         }
         let policies = Arc::clone(&self.resolved.policies);
         for address in &addresses {
             self.follow_backend(*address, &policies, context.exemptions);
+        }
+        if before.iter().any(Fact::has_ipv6_endpoint) && !policies.has_ipv6() {
+            return None;
         }
         let after = self.facts(&keys, &addresses);
         let elements = self.compiler.update(&before, &after)?;
@@ -257,8 +260,9 @@ impl Compilation {
         (is_unique && self.resolved.networks.has_private()).then_some(())
     }
 
-    /// Replaces local containers. Fails if that changes the address blocks of a rule.
-    fn replace_local(&mut self, local: LocalChanges, workloads: &Workloads<'_>) -> Option<()> {
+    /// Replaces local containers. Fails if that changes the address blocks of a rule, or the
+    /// aliases of a container with a VIP exemption.
+    fn replace_local(&mut self, local: LocalChanges, context: Context<'_>) -> Option<()> {
         for (key, after) in local {
             let before = self.here.remove(&key);
             if let Some(mut after) = after {
@@ -270,7 +274,7 @@ impl Compilation {
 
         let proxies = std::mem::take(&mut self.resolved.proxies);
         let old = std::mem::take(&mut self.resolved.aliases);
-        self.follow_other_bridges(workloads);
+        self.follow_other_bridges(context.workloads);
         let Resolved {
             policies, aliases, ..
         } = &self.resolved;
@@ -280,14 +284,19 @@ impl Compilation {
         let new = aliases
             .iter()
             .filter(|(alias, own)| old.get(alias) != Some(own));
-        let mut changed = gone.chain(new);
-        let has_other_blocks = changed.any(|(alias, own)| policies.tell_apart(*alias, *own));
-        (proxies == self.resolved.proxies && !has_other_blocks).then_some(())
+        let changes_rules = gone.chain(new).any(|(alias, own)| {
+            policies.tell_apart(*alias, *own) || context.exemptions.is_trusting(*own)
+        });
+        (proxies == self.resolved.proxies && !changes_rules).then_some(())
     }
 
     fn follow_other_bridges(&mut self, workloads: &Workloads<'_>) {
         self.resolved.proxies = docker::proxies(workloads);
-        self.resolved.aliases = self.here.values().flat_map(Admitted::aliases).collect();
+        // Of several links with one alias, the last host veth decides, as in the kernel's maps.
+        let all = self.here.values();
+        let mut links = Vec::from_iter(all.filter(|one| one.aliases().next().is_some()));
+        links.sort_unstable_by_key(|one| &one.host_veth);
+        self.resolved.aliases = links.into_iter().flat_map(Admitted::aliases).collect();
     }
 
     fn follow_backend(&mut self, address: IpAddr, policies: &Policies, exemptions: &Exemptions) {

@@ -167,11 +167,12 @@ fn membership(registration: &Registration) -> Option<Arc<Membership>> {
 /// Returns the addresses of a container that may be gone, each with the networks of its holder.
 fn placements(container: &Listed, names: &NameIndex) -> impl Iterator<Item = Placement> {
     let addresses = &container.named.addresses;
-    let link_local = addresses.first().map(|first| {
-        let holder = names.at(*first).filter(|one| one.mac == container.mac);
+    let holders = addresses.iter().map(|own| (*own, names.at(*own)));
+    let link_local = (!addresses.is_empty()).then(|| {
+        let mut current = holders.clone().filter_map(|(_, holder)| holder);
+        let holder = current.find(|one| one.mac == container.mac);
         (IpAddr::from(container.mac.link_local()), holder)
     });
-    let holders = addresses.iter().map(|own| (*own, names.at(*own)));
     holders.chain(link_local).map(|(address, holder)| {
         let member = holder.and_then(|holder| membership(&holder.named.registration));
         (address, member)

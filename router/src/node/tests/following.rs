@@ -9,17 +9,18 @@ use rand::{RngExt as _, SeedableRng as _};
 use serde_json::{Value, json};
 use weft_api::{DockerAttach, PolicyUpdate, Registration};
 use weft_fastpath::{BridgePort, Fdb, MacAddr, SecondaryInterface};
-use weft_gossip::codec;
 use weft_gossip::schema::{Message as _, Schema as _};
+use weft_gossip::{codec, schema};
 use weft_policy::{Kind, Object, Objects, Pod, labels};
 use weft_schema::record as wire;
 
 use super::policies::{apply, named, remove};
-use super::serving::{backends_as_owner, published};
+use super::serving::{VIP, backends_as_owner, published};
 use super::vips::{Peer, exchange};
 use super::*;
 use crate::config::Ports;
 use crate::reconcile::Remotes;
+use crate::vip::election::{Candidate, CandidateState};
 
 const STEPS: usize = 300;
 const NAMES: [&str; 3] = ["web", "db", "cache"];
@@ -58,6 +59,9 @@ impl History {
             native: None,
         });
         let mut peers = [Peer::new(2, &bench)];
+        if seed.is_multiple_of(4) {
+            forward_clients(&mut peers[0]);
+        }
         peers[0].connect(&mut bench);
         let mut history = Self {
             bench,
@@ -169,7 +173,7 @@ impl History {
         self.bench.node.handle_other_interfaces(&self.others);
     }
 
-    /// Starts or stops a remote container, whose address may duplicate a local or remote one.
+    /// Starts or stops a remote container, whose addresses may duplicate local or remote ones.
     fn change_remote(&mut self) {
         let usual = Ipv4Addr::new(10, 32, 2, self.random.random_range(1..5));
         let local = &self.bench.sent.as_ref().unwrap().local.rules;
@@ -180,8 +184,17 @@ impl History {
         } else {
             usual
         };
+        let mut addresses = BTreeSet::from([IpAddr::from(address)]);
+        if self.random.random_bool(0.2) {
+            addresses.insert(usual.into());
+            addresses.insert((*taken.choose(&mut self.random).unwrap()).into());
+        }
+        if self.random.random_bool(0.1) {
+            let last = usual.octets()[3].into();
+            addresses.insert([0xfd00, 0, 0, 0, 0, 0, 0, last].into());
+        }
         let endpoint = wire::Endpoint {
-            addresses: vec![address.to_wire()],
+            addresses: addresses.iter().map(IpAddr::to_wire).collect(),
             attached: true,
             ..Default::default()
         };
@@ -276,6 +289,23 @@ impl History {
         }
         in_place
     }
+}
+
+/// Makes a peer a candidate for the VIP, so that the local backends have a policy exemption.
+fn forward_clients(peer: &mut Peer) {
+    let candidate = Candidate {
+        mac: MacAddr::from_peer(peer.host.record().name.as_u64()),
+        state: CandidateState::Silent,
+        has_container: false,
+        lacks_rules: false,
+        snat_address: Some([10, 32, 1, 2].into()),
+    };
+    peer.host.set(
+        weft_schema::Kind::Candidate as u16,
+        codec::encode(&IpAddr::from(VIP)),
+        Some(schema::encode(&candidate)),
+    );
+    peer.host.publish();
 }
 
 fn check(has_kubernetes: bool) {
