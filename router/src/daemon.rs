@@ -31,7 +31,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use futures_util::FutureExt as _;
 use sd_notify::NotifyState;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
@@ -336,6 +335,7 @@ impl Daemon {
         let mut port_freed = std::pin::pin!(self.taken.freed());
         let mut secret_checks = tokio::time::interval(reload::SECRET_INTERVAL);
         secret_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut sessions_read_at = clock::now();
         loop {
             self.node.set_clock(clock::unix_time(), clock::now());
             while let Some(call) = self.catch_up.poll_call(clock::now()) {
@@ -343,6 +343,10 @@ impl Daemon {
             }
             self.execute();
             self.attach_again();
+            if clock::now() >= sessions_read_at + BATCH_TIME {
+                self.read_sessions().await;
+                sessions_read_at = clock::now();
+            }
             self.handle_timers();
             if let Some(audit) = &mut self.audit {
                 audit.check(&self.node);
@@ -429,6 +433,22 @@ impl Daemon {
             && let Some(event) = ready(self)
         {
             handle(self, event);
+        }
+    }
+
+    /// Handles what has arrived on the gossip sessions, for about [`BATCH_TIME`]. While another
+    /// source keeps `select!` ready, nothing else reads their sockets, and pings would time out.
+    async fn read_sessions(&mut self) {
+        let end = clock::now() + BATCH_TIME;
+        let mut has_events = false;
+        while clock::now() < end
+            && let Some(first) = self.transport.poll_sockets().await
+        {
+            self.handle_batch(first, Self::ready_transport, Self::handle_transport);
+            has_events = true;
+        }
+        if has_events {
+            self.execute();
         }
     }
 
@@ -729,7 +749,7 @@ impl Daemon {
     }
 
     fn ready_transport(&mut self) -> Option<TransportEvent> {
-        self.transport.next().now_or_never()
+        self.transport.try_next()
     }
 
     fn handle_transport(&mut self, event: TransportEvent) {

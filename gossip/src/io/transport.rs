@@ -19,7 +19,7 @@ use tokio::io::ReadBuf;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc::error::TryRecvError;
 use tokio::sync::mpsc::{self, Receiver, Sender, UnboundedReceiver, UnboundedSender};
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, yield_now};
 use tokio::time::timeout;
 
 use super::connection::{NewConnection, ReadHalf, WriteHalf, read_failure, reason};
@@ -209,27 +209,57 @@ impl Transport {
                 return TransportEvent::Input(input);
             }
             let report = self.reports.recv().await;
-            match report.expect("the transport holds a sender itself") {
-                Report::Input(input @ Input::Received { connection, .. }) => {
-                    self.check_migration(connection);
-                    return TransportEvent::Input(input);
-                }
-                Report::Input(input) => return TransportEvent::Input(input),
-                Report::Accepted(new) => {
-                    return TransportEvent::Accepted {
-                        connected: new.connected,
-                        token: AcceptToken(new),
-                    };
-                }
-                Report::Dialed { connection, new } => self.dialed(connection, new),
-                Report::Written { connection } => self.written(connection),
-                Report::Drained {
-                    connection,
-                    half,
-                    queue,
-                } => self.drained(connection, half, queue),
+            let report = report.expect("the transport holds a sender itself");
+            if let Some(event) = self.handle_report(report) {
+                return event;
             }
         }
+    }
+
+    /// Returns the next event that the tasks have already reported.
+    pub fn try_next(&mut self) -> Option<TransportEvent> {
+        loop {
+            if let Some(input) = self.own.pop_front() {
+                return Some(TransportEvent::Input(input));
+            }
+            let report = self.reports.try_recv().ok()?;
+            if let Some(event) = self.handle_report(report) {
+                return Some(event);
+            }
+        }
+    }
+
+    /// Like [`Self::try_next`], but first lets the tasks read their sockets. They share the
+    /// caller's thread, so a caller that is never idle must use this, or its peers seem silent.
+    pub async fn poll_sockets(&mut self) -> Option<TransportEvent> {
+        // The first yield makes the runtime poll for I/O, and the second runs the woken tasks.
+        yield_now().await;
+        yield_now().await;
+        self.try_next()
+    }
+
+    fn handle_report(&mut self, report: Report) -> Option<TransportEvent> {
+        match report {
+            Report::Input(input @ Input::Received { connection, .. }) => {
+                self.check_migration(connection);
+                return Some(TransportEvent::Input(input));
+            }
+            Report::Input(input) => return Some(TransportEvent::Input(input)),
+            Report::Accepted(new) => {
+                return Some(TransportEvent::Accepted {
+                    connected: new.connected,
+                    token: AcceptToken(new),
+                });
+            }
+            Report::Dialed { connection, new } => self.dialed(connection, new),
+            Report::Written { connection } => self.written(connection),
+            Report::Drained {
+                connection,
+                half,
+                queue,
+            } => self.drained(connection, half, queue),
+        }
+        None
     }
 
     /// Starts I/O on an inbound connection that the mesh has accepted.

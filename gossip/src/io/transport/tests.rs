@@ -235,6 +235,36 @@ async fn three_routers_on_the_loopback_become_a_mesh_and_talk() {
 }
 
 #[tokio::test(flavor = "current_thread")]
+async fn a_caller_that_never_waits_receives_from_all_connections() {
+    const CONNECTIONS: u64 = 200;
+    let listen = "127.0.0.1:0".parse().unwrap();
+    let mut transport = Transport::bind(listen).await.unwrap();
+    let mut clients = Vec::new();
+    for number in 0..CONNECTIONS {
+        clients.push(std::net::TcpStream::connect(transport.local_addr()).unwrap());
+        let TransportEvent::Accepted { token, .. } = transport.next().await else {
+            panic!("no client has sent anything");
+        };
+        transport.adopt(token, ConnectionId(number));
+    }
+    assert!(transport.poll_sockets().await.is_none());
+
+    for client in &mut clients {
+        io::Write::write_all(client, b"pong").unwrap();
+    }
+    assert!(transport.try_next().is_none(), "no reader has run");
+    let mut received = 0;
+    while let Some(event) = transport.poll_sockets().await {
+        assert!(matches!(
+            event,
+            TransportEvent::Input(Input::Received { .. })
+        ));
+        received += 1;
+    }
+    assert_eq!(received, CONNECTIONS);
+}
+
+#[tokio::test(flavor = "current_thread")]
 async fn a_router_that_ends_is_lost_within_a_quarter_of_a_second() {
     let keyring = Keyring::OPEN;
     let first = Router::start(1, keyring, &[]).await;
