@@ -156,7 +156,7 @@ impl Compilation {
         for address in &addresses {
             self.follow_backend(*address, &policies, context.exemptions);
         }
-        if before.iter().any(Fact::has_ipv6_endpoint) && !policies.has_ipv6() {
+        if before.iter().any(Fact::has_ipv6_endpoint) && !self.has_ipv6() {
             return None;
         }
         let after = self.facts(&keys, &addresses);
@@ -169,6 +169,14 @@ impl Compilation {
             self.enforcement = Arc::new(enforcement.with_permits_of(&self.enforcement));
         }
         Some(elements)
+    }
+
+    /// Whether an endpoint has an IPv6 address or alias.
+    fn has_ipv6(&self) -> bool {
+        let policies = &self.resolved.policies;
+        let mut aliases = self.resolved.aliases.iter();
+        aliases.any(|(alias, own)| alias.is_ipv6() && !policies.at(*own).is_empty())
+            || policies.has_ipv6()
     }
 
     /// Returns the changed local containers, as they were and as they will be.
@@ -292,7 +300,7 @@ impl Compilation {
 
     fn follow_other_bridges(&mut self, workloads: &Workloads<'_>) {
         self.resolved.proxies = docker::proxies(workloads);
-        // Of several links with one alias, the last host veth decides, as in the kernel's maps.
+        // Of several links with one alias, the last host veth decides, as it does for jumps.
         let all = self.here.values();
         let mut links = Vec::from_iter(all.filter(|one| one.aliases().next().is_some()));
         links.sort_unstable_by_key(|one| &one.host_veth);

@@ -158,12 +158,13 @@ impl History {
             ifname: "eth0".to_owned(),
         };
         let host_veth = key.host_veth(&self.bench.node.local.settings).unwrap();
-        let number = self.random.random_range(2..9);
+        let number: u8 = self.random.random_range(2..9);
         let address = Ipv4Addr::new(172, 18, 0, number.min(7));
+        let ipv6 = (number < 4).then(|| IpAddr::from([0xfd01, 0, 0, 0, 0, 0, 0, number.into()]));
         let port = BridgePort {
             bridge: "docker_gwbridge".into(),
             host_veth: format!("veth{number}"),
-            addresses: [address.into()].into(),
+            addresses: ipv6.into_iter().chain([address.into()]).collect(),
             pinned_mac: Some(MacAddr::from_ip(address)),
         };
         if self.others.containers.remove(&host_veth).is_none() {
