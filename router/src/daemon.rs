@@ -28,7 +28,7 @@ mod settings;
 mod sleeve;
 
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use sd_notify::NotifyState;
@@ -200,6 +200,8 @@ struct Daemon {
     /// Keeps other routers off the bridge.
     claim: BridgeClaim,
     transport: Transport,
+    /// When [`Self::read_sessions`] has last polled its sockets.
+    sessions_read_at: Instant,
     /// The ports that other processes were using at startup.
     taken: TakenPorts,
     /// The data plane and its events; `None` without sleeve, and while the router is leaving.
@@ -300,6 +302,7 @@ impl Daemon {
             store,
             claim,
             transport,
+            sessions_read_at: clock::now(),
             taken,
             data,
             events,
@@ -335,7 +338,6 @@ impl Daemon {
         let mut port_freed = std::pin::pin!(self.taken.freed());
         let mut secret_checks = tokio::time::interval(reload::SECRET_INTERVAL);
         secret_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut sessions_read_at = clock::now();
         loop {
             self.node.set_clock(clock::unix_time(), clock::now());
             while let Some(call) = self.catch_up.poll_call(clock::now()) {
@@ -343,11 +345,11 @@ impl Daemon {
             }
             self.execute();
             self.attach_again();
-            if clock::now() >= sessions_read_at + BATCH_TIME {
-                self.read_sessions().await;
-                sessions_read_at = clock::now();
-            }
+            let has_gossip = self.read_sessions().await;
             self.handle_timers();
+            if has_gossip {
+                self.execute();
+            }
             if let Some(audit) = &mut self.audit {
                 audit.check(&self.node);
             }
@@ -436,20 +438,23 @@ impl Daemon {
         }
     }
 
-    /// Handles what has arrived on the gossip sessions, for about [`BATCH_TIME`]. While another
-    /// source keeps `select!` ready, nothing else reads their sockets, and pings would time out.
-    async fn read_sessions(&mut self) {
-        let end = clock::now() + BATCH_TIME;
+    /// Reads the gossip sessions, unless that was done within [`BATCH_TIME`]. Returns whether
+    /// anything had arrived. While another source keeps `select!` ready, nothing else reads their
+    /// sockets, and pings would time out.
+    async fn read_sessions(&mut self) -> bool {
+        let start = clock::now();
+        if start < self.sessions_read_at + BATCH_TIME {
+            return false;
+        }
         let mut has_events = false;
-        while clock::now() < end
+        while clock::now() < start + BATCH_TIME
             && let Some(first) = self.transport.poll_sockets().await
         {
             self.handle_batch(first, Self::ready_transport, Self::handle_transport);
             has_events = true;
         }
-        if has_events {
-            self.execute();
-        }
+        self.sessions_read_at = clock::now();
+        has_events
     }
 
     fn ready_data_event(&mut self) -> Option<Event> {

@@ -232,7 +232,7 @@ impl Transport {
     /// Like [`Self::try_next`], but first lets the tasks read their sockets. They share the
     /// caller's thread, so a caller that is never idle must use this, or its peers seem silent.
     pub async fn poll_sockets(&mut self) -> Option<TransportEvent> {
-        // The first yield makes the runtime poll for I/O, and the second runs the woken tasks.
+        // The first yield makes the runtime poll for I/O, and the second runs some woken tasks.
         yield_now().await;
         yield_now().await;
         self.try_next()

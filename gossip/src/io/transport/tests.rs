@@ -253,15 +253,15 @@ async fn a_caller_that_never_waits_receives_from_all_connections() {
         io::Write::write_all(client, b"pong").unwrap();
     }
     assert!(transport.try_next().is_none(), "no reader has run");
+    let end = now() + LIMIT;
     let mut received = 0;
-    while let Some(event) = transport.poll_sockets().await {
-        assert!(matches!(
-            event,
-            TransportEvent::Input(Input::Received { .. })
-        ));
-        received += 1;
+    while received < CONNECTIONS {
+        assert!(now() < end, "only {received} connections were read");
+        if let Some(TransportEvent::Input(Input::Received { .. })) = transport.poll_sockets().await
+        {
+            received += 1;
+        }
     }
-    assert_eq!(received, CONNECTIONS);
 }
 
 #[tokio::test(flavor = "current_thread")]
