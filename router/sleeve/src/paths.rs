@@ -43,7 +43,7 @@ pub(crate) struct MeasuredPaths {
     me: PeerName,
     peer: PeerName,
     other_site: bool,
-    /// When the data plane started. The idle heartbeats of all peers are aligned to this time.
+    /// The time to which the idle heartbeats are aligned.
     epoch: Instant,
     /// The state of the paths in `wanted` and of the path in use.
     all: Vec<MeasuredPath>,

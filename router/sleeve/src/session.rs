@@ -36,7 +36,7 @@ pub(crate) struct SessionConfig {
     pub limits: KeyLimits,
     /// The number of lanes per session: one per worker thread, each with its own UDP source port.
     pub lanes: u8,
-    /// When the data plane started.
+    /// The time to which idle heartbeats are aligned: about when the data plane started.
     pub epoch: Instant,
 }
 

@@ -295,8 +295,8 @@ pub(crate) struct Liveness {
 }
 
 impl Liveness {
-    /// Creates the state for a new path, with a heartbeat due at once. All paths of a router must
-    /// share one `epoch`.
+    /// Creates the state for a new path, with a heartbeat due at once. Paths with one `epoch`
+    /// share their wake-ups.
     fn new(relayed: bool, epoch: Instant, now: Instant) -> Self {
         Self {
             is_site_link: false,

@@ -11,7 +11,7 @@ use crate::{
     suite::Suite,
 };
 use std::{cell::Cell, collections::BTreeSet, rc::Rc, time::Duration};
-use weft_gossip::Psk;
+use weft_gossip::{PeerName, Psk};
 use weft_mac::MacAddr;
 
 const DIRECT: Path = Path::DIRECT;
@@ -227,6 +227,30 @@ fn an_idle_session_costs_a_heartbeat_every_ten_seconds_and_new_keys_every_two_mi
         1,
         "and it is ready for frames all the time"
     );
+}
+
+#[test]
+fn each_hundred_idle_peers_have_their_heartbeats_in_another_second() {
+    // The other end has no further peer, so its heartbeats stay in second 0.
+    for (others, expected) in [(0, &[0][..]), (99, &[0]), (100, &[0, 9]), (350, &[0, 7])] {
+        let mut net = Net::new(vec![Psk::derive("secret"); 2], KeyLimits::default());
+        for peer in (0..others).map(PeerName::from_u64) {
+            let command = Command::Measure {
+                peer,
+                paths: Vec::new(),
+                other_site: false,
+            };
+            net.command(0, command);
+        }
+        net.connect_all();
+        net.run(SECOND * 30 - SECOND / 2);
+        let busy = Vec::from_iter((0..10).filter(|_| {
+            net.clear();
+            net.run(SECOND);
+            !net.seen.is_empty()
+        }));
+        assert_eq!(busy, expected, "with {others} other peers");
+    }
 }
 
 #[test]
