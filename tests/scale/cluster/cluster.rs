@@ -42,6 +42,8 @@ pub(crate) struct Cluster<'a> {
     pub(crate) listed_bytes: Option<u64>,
     /// The router's containers, by application.
     pub(crate) containers: Vec<Local>,
+    /// The router's backend of the VIPs. Without it, they would change during later measurements.
+    pub(crate) standby: Option<Container>,
     pub(crate) crowd: Crowd,
     /// The namespace of everything that is scripted.
     pub(crate) scripted: Host,
@@ -70,6 +72,7 @@ impl<'a> Cluster<'a> {
             sidecar: None,
             listed_bytes: None,
             containers: Vec::new(),
+            standby: None,
             crowd: Crowd::new(scripted.netns(), api.clone())?,
             api_runtime: runtime_in(scripted.netns())?,
             scripted,

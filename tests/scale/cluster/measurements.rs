@@ -29,7 +29,7 @@ pub(crate) const MEASUREMENTS: [(&str, Measurement); 10] = [
     ("churn", |cluster, column| churn(cluster, column)),
     ("latency", |cluster, column| latency(cluster, column)),
     ("restart", traffic::restart),
-    ("failover", |cluster, column| failover(cluster, column)),
+    ("failover", failover),
     ("dead", |cluster, column| traffic::dead(cluster, column)),
 ];
 
@@ -303,7 +303,7 @@ fn latency(cluster: &Cluster<'_>, column: &mut Column) -> Result<()> {
 
 /// The second router owns all VIPs and loses power. The measured one has the only other backend, so
 /// it takes over.
-fn failover(cluster: &Cluster<'_>, column: &mut Column) -> Result<()> {
+fn failover(cluster: &mut Cluster<'_>, column: &mut Column) -> Result<()> {
     let (mut owner, _backend) = cluster.add_router()?;
     let owned = |host: &Host| {
         anyhow::Ok(
@@ -336,6 +336,7 @@ fn failover(cluster: &Cluster<'_>, column: &mut Column) -> Result<()> {
     cluster
         .router
         .attach_with(&mut standby, &["--name", BACKEND])?;
+    cluster.standby = Some(standby);
     cluster.crowd.vote();
     // A router extends its timeouts for ten seconds after many sessions have begun.
     deadline::pause(10 * SECOND);
