@@ -1023,8 +1023,8 @@ impl Node {
         }
     }
 
-    /// Returns when [`Self::handle_timeout`] must be called. Call it once [`Self::poll_output`] has
-    /// returned `None`.
+    /// Returns when [`Self::handle_timeout`] must be called. Until [`Self::poll_output`] has
+    /// returned `None`, the timers that the last inputs will set are missing.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         let deadlines = [

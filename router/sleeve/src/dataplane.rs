@@ -73,9 +73,6 @@ const ETHERNET_HEADER: usize = 14;
 /// The number of idle peers whose MTU and lanes a starting router probes each second. The probes
 /// take ten times the packets of a handshake, and would delay the handshakes with the other peers.
 const PROBED_PER_SECOND: usize = 64;
-/// The number of peers whose idle heartbeats share one wake-up. Their rekeying begins then too, so
-/// a larger cluster is spread over several seconds.
-const PEERS_PER_WAKE_UP: usize = 100;
 
 /// The initial configuration of the data plane.
 #[derive(Debug, Clone)]
@@ -128,6 +125,7 @@ impl Dataplane {
                 limits: setup.limits,
                 lanes: 1,
                 epoch: now,
+                sessions: 0,
             },
             switch: Switch::default(),
             groups: Groups::default(),
@@ -441,9 +439,8 @@ impl Dataplane {
         // Counted from the start of the data plane, so a session created much later probes at once.
         let probes_from = self.config.epoch
             + Duration::from_secs((self.sessions.len() / PROBED_PER_SECOND) as u64);
-        let config = self.config_of_new_session();
         let session = self.sessions.entry(peer).or_insert_with(|| {
-            let mut session = Session::new(peer, &config, self.batch.now);
+            let mut session = Session::new(peer, &self.config.for_new_session(), self.batch.now);
             session.paths.defer_probes(probes_from, self.batch.now);
             session
         });
@@ -451,25 +448,13 @@ impl Dataplane {
         self.batch.mark_changed(peer);
     }
 
-    /// Returns the configuration with an epoch that is a second earlier for each full group of
-    /// [`PEERS_PER_WAKE_UP`] sessions.
-    fn config_of_new_session(&self) -> SessionConfig {
-        let epoch = self.config.epoch;
-        let offset = Duration::from_secs((self.sessions.len() / PEERS_PER_WAKE_UP) as u64);
-        SessionConfig {
-            epoch: epoch.checked_sub(offset).unwrap_or(epoch),
-            ..self.config
-        }
-    }
-
     /// Installs the keys from a handshake: the send key in the session, the receive key in the
     /// opener.
     fn install(&mut self, peer: PeerName, keys: &SessionKeys, now: Instant) {
-        let config = self.config_of_new_session();
         let session = self
             .sessions
             .entry(peer)
-            .or_insert_with(|| Session::new(peer, &config, now));
+            .or_insert_with(|| Session::new(peer, &self.config.for_new_session(), now));
         let dropped = session.install(keys, now);
         self.batch.mark_changed(peer);
         self.forget_keys(dropped);

@@ -38,6 +38,24 @@ pub(crate) struct SessionConfig {
     pub lanes: u8,
     /// The time to which idle heartbeats are aligned: about when the data plane started.
     pub epoch: Instant,
+    /// How many sessions have been created.
+    pub sessions: u64,
+}
+
+impl SessionConfig {
+    /// The number of sessions whose idle heartbeats share one wakeup. Their rekeying begins then
+    /// too, so a larger cluster is spread over several seconds.
+    const PER_WAKEUP: u64 = 100;
+
+    /// Counts a new session, and returns its configuration.
+    pub(crate) fn for_new_session(&mut self) -> Self {
+        let offset = Duration::from_secs(self.sessions / Self::PER_WAKEUP % 60);
+        self.sessions += 1;
+        Self {
+            epoch: self.epoch.checked_sub(offset).unwrap_or(self.epoch),
+            ..*self
+        }
+    }
 }
 
 /// The encrypted session with one peer.

@@ -42,7 +42,7 @@ pub(crate) struct Cluster<'a> {
     pub(crate) listed_bytes: Option<u64>,
     /// The router's containers, by application.
     pub(crate) containers: Vec<Local>,
-    /// The router's backend of the VIPs. Without it, they would change during later measurements.
+    /// The router's backend of the VIPs, which keeps them in place during later measurements.
     pub(crate) standby: Option<Container>,
     pub(crate) crowd: Crowd,
     /// The namespace of everything that is scripted.
