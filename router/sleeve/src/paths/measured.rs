@@ -13,8 +13,8 @@
 //! Each frame sent earns the *credit* for one heartbeat, and heartbeats are at least 250 ms apart.
 //! Under traffic, a failure is therefore detected within 700 ms (250 + 150 + 3 × 100), or 850 ms
 //! with an RTT above 75 ms. Detection takes longer only if the RTT exceeds 150 ms. An idle path has
-//! a heartbeat every ten seconds. The idle paths of a router are synchronised, so that up to a
-//! hundred peers cause a single wakeup.
+//! a heartbeat every ten seconds. The idle paths of a router are synchronised in groups of a
+//! hundred peers, and each group causes a single wakeup.
 //!
 //! Many paths share the same relays: two gateways carry the heartbeats of all host pairs between
 //! their sites, which is 250,000 pairs for 500 hosts each. So relayed paths have one heartbeat per
