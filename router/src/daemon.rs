@@ -438,9 +438,9 @@ impl Daemon {
         }
     }
 
-    /// Reads the gossip sessions, unless that was done within [`BATCH_TIME`]. Returns whether
-    /// anything had arrived. While another source keeps `select!` ready, nothing else reads their
-    /// sockets, and pings would time out.
+    /// Polls the gossip sockets, at most once per [`BATCH_TIME`]. Returns whether any event was
+    /// handled. Without this, a source that keeps `select!` ready would starve the reader tasks,
+    /// and pings would time out.
     async fn read_sessions(&mut self) -> bool {
         let start = clock::now();
         if start < self.sessions_read_at + BATCH_TIME {

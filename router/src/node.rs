@@ -1024,7 +1024,7 @@ impl Node {
     }
 
     /// Returns when [`Self::handle_timeout`] must be called. Until [`Self::poll_output`] has
-    /// returned `None`, the timers that the last inputs will set are missing.
+    /// returned `None`, the result omits the timers of inputs that are not reconciled yet.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         let deadlines = [

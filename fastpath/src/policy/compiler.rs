@@ -9,7 +9,7 @@
 //!
 //! [`Compiler::update`] changes only elements, in the same way for local and remote containers. The
 //! skeleton must be built again when a need gets its first container or loses its last, and for the
-//! first IPv6 address. Only the caller can tell that the last one has gone.
+//! first IPv6 address. The caller must detect the removal of the last one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -87,7 +87,7 @@ pub(super) enum Need {
 pub(super) type Needs = BTreeSet<Need>;
 
 impl Fact {
-    /// Whether it gives an endpoint an IPv6 address. Without any, groups have no IPv6 rules.
+    /// Whether this fact assigns an IPv6 address to an endpoint. IPv6 group rules require one.
     pub fn has_ipv6_endpoint(&self) -> bool {
         matches!(self, Self::Endpoints(address, all) if address.is_ipv6() && !all.is_empty())
     }

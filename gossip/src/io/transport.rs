@@ -229,10 +229,10 @@ impl Transport {
         }
     }
 
-    /// Like [`Self::try_next`], but first lets the tasks read their sockets. They share the
-    /// caller's thread, so a caller that is never idle must use this, or its peers seem silent.
+    /// Like [`Self::try_next`], but first yields to the reader tasks. They run on the caller's
+    /// thread, so a caller that never blocks must call this regularly to avoid starving them.
     pub async fn poll_sockets(&mut self) -> Option<TransportEvent> {
-        // The first yield makes the runtime poll for I/O, and the second runs some woken tasks.
+        // The first yield polls the I/O driver, and the second runs a batch of woken tasks.
         yield_now().await;
         yield_now().await;
         self.try_next()
