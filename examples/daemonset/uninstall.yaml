@@ -61,7 +61,7 @@ spec:
       initContainers:
         # Removes the CNI plugin and its configuration.
         - name: plugin
-          image: weft.invalid/weft:0.3.0
+          image: weft.invalid/weft:0.4.0
           imagePullPolicy: IfNotPresent
           command: [/usr/local/bin/weft, cni, uninstall]
           args: [--bin-dir=/host/opt/cni/bin, --conf-dir=/host/etc/cni/net.d]
@@ -76,7 +76,7 @@ spec:
             - {name: cni-conf, mountPath: /host/etc/cni/net.d}
         # Removes the bridge, the pod interfaces, the firewall rules and the router's state.
         - name: reset
-          image: weft.invalid/weft:0.3.0
+          image: weft.invalid/weft:0.4.0
           imagePullPolicy: IfNotPresent
           command: [/usr/local/bin/weft, reset, --force, --state-dir=/host/var/lib/weft]
           securityContext:
@@ -89,7 +89,7 @@ spec:
             - {name: dbus, mountPath: /run/dbus, readOnly: true}
         # Removes Weft's changes to the Node object, and its two host directories.
         - name: leave
-          image: weft.invalid/weft:0.3.0
+          image: weft.invalid/weft:0.4.0
           imagePullPolicy: IfNotPresent
           command: [/usr/local/bin/weft-kube, leave]
           args: [--remove=/host/var/lib/weft, --remove=/host/run/weft]
@@ -107,7 +107,7 @@ spec:
             - {name: api, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
       containers:
         - name: done
-          image: weft.invalid/weft:0.3.0
+          image: weft.invalid/weft:0.4.0
           imagePullPolicy: IfNotPresent
           command: [/usr/local/bin/weft-kube, wait]
           securityContext: *unprivileged

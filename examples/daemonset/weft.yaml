@@ -132,7 +132,7 @@ spec:
         seLinuxOptions: {type: spc_t, level: s0}
       containers:
         - name: weft
-          image: weft.invalid/weft:0.3.0
+          image: weft.invalid/weft:0.4.0
           imagePullPolicy: IfNotPresent
           # Runs `weft launch` with the settings that the `kube` container saves, and restarts it if
           # it crashes or hangs.
@@ -188,7 +188,7 @@ spec:
         # Saves the router's startup settings for this node, and notifies it when nodes are added or
         # deleted.
         - name: kube
-          image: weft.invalid/weft:0.3.0
+          image: weft.invalid/weft:0.4.0
           imagePullPolicy: IfNotPresent
           command: [/usr/local/bin/weft-kube, run]
           envFrom:
@@ -213,7 +213,7 @@ spec:
         # Installs the CNI plugin and its configuration once the router works, and makes firewalld
         # trust the bridge.
         - name: plugin
-          image: weft.invalid/weft:0.3.0
+          image: weft.invalid/weft:0.4.0
           imagePullPolicy: IfNotPresent
           command: [/usr/local/bin/weft, cni, install, --stay, --when=/run/pod/serving]
           args: [--bin-dir=/host/opt/cni/bin, --conf-dir=/host/etc/cni/net.d]
