@@ -9,25 +9,28 @@
 //! the owner with the ARP and NDP frames of `vip/frames.rs`. Every candidate host always has the
 //! same rules, so a failover changes only the address and a route.
 //!
-//! A host can also use its own addresses in place of a VIP. It is then the fixed owner, and the
-//! unspecified address of each IP version stands for them.
+//! A host can also use its own addresses in place of a VIP. It is then the fixed owner.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use ipnet::IpNet;
-use weft_nftables::{Flow, IpVersion, Set};
+use weft_nftables::{Flow, Set};
 use weft_policy::{Block, DNS_ADDRESS, ranges};
 
 use crate::MacAddr;
 use crate::nat::Protocol;
 
+mod address;
 mod dispatch;
 pub(crate) mod egress;
 pub mod frames;
 pub(crate) mod ingress;
 pub(crate) mod io;
 mod through_host;
+
+pub use address::{ExternalAddress, Source};
+pub use weft_nftables::IpVersion;
 
 /// The link-local IPv4 addresses (RFC 3927), at which clouds have their metadata services.
 pub const LINK_LOCAL: IpNet = IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(169, 254, 0, 0)), 16);
@@ -73,8 +76,8 @@ pub struct DesiredVips {
 /// A published port, or a range of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Frontend {
-    /// The VIP, or the unspecified address for this host's own addresses of that IP version.
-    pub address: IpAddr,
+    /// The address that clients connect to.
+    pub address: ExternalAddress,
     /// The transport protocol.
     pub protocol: Protocol,
     /// The first port.
@@ -114,24 +117,6 @@ pub struct Backend {
     pub uses_snat_address: bool,
     /// Whether the backend is reachable only while the router runs.
     pub needs_router: bool,
-}
-
-/// What the external traffic of some containers has as its source.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Source {
-    /// The VIP, or the unspecified address of an IP version.
-    pub address: IpAddr,
-    /// For the latter, the nickname of the host whose own address is meant.
-    pub host: Option<String>,
-}
-
-impl From<IpAddr> for Source {
-    fn from(address: IpAddr) -> Self {
-        Self {
-            address,
-            host: None,
-        }
-    }
 }
 
 /// The egress configuration of one VIP: which containers have their external traffic SNATed to it.
@@ -216,21 +201,24 @@ impl DesiredVips {
     }
 
     /// Returns the addresses for which this host has ingress rules, or would have them.
-    pub fn translated(&self) -> BTreeSet<IpAddr> {
+    pub fn translated(&self) -> BTreeSet<ExternalAddress> {
         let frontends = self.ingress.keys().map(|frontend| frontend.address);
-        self.closed.iter().copied().chain(frontends).collect()
+        let closed = self.closed.iter().copied().map(ExternalAddress::Vip);
+        closed.chain(frontends).collect()
     }
 
     /// Whether containers of this host may answer clients through another host, their egress.
     pub fn has_remote_egress_host(&self) -> bool {
         let mut all = self.egress.iter();
-        all.any(|(source, egress)| source.host.is_some() && egress.owner != VipOwner::Here)
+        all.any(|(source, egress)| {
+            matches!(source, Source::Host(..)) && egress.owner != VipOwner::Here
+        })
     }
 
     /// Whether a port is published on the host's own addresses.
     pub(crate) fn has_host_ports(&self) -> bool {
         let mut frontends = self.ingress.keys();
-        frontends.any(|frontend| frontend.address.is_unspecified())
+        frontends.any(|frontend| matches!(frontend.address, ExternalAddress::Host(_)))
     }
 
     /// Whether `other` differs at most in its backends and egress clients. Only the VIP tables
@@ -305,11 +293,14 @@ impl DesiredVips {
         let mut protocols = Protocol::ALL.into_iter();
         let protocol = protocols.find(|known| *known as u8 == flow.protocol)?;
         let port = flow.destination.port();
-        let mut address = flow.destination.ip();
-        let is_private_to_host = address.is_loopback() || address == DNS_ADDRESS;
-        if host.contains(&address) && !self.closed.contains(&address) && !is_private_to_host {
-            address = unspecified(address);
-        }
+        let dialled = flow.destination.ip();
+        let is_private_to_host = dialled.is_loopback() || dialled == DNS_ADDRESS;
+        let is_own = host.contains(&dialled) && !self.closed.contains(&dialled);
+        let address = if is_own && !is_private_to_host {
+            ExternalAddress::Host(IpVersion::of(dialled))
+        } else {
+            ExternalAddress::Vip(dialled)
+        };
         let limit = Frontend {
             address,
             protocol,
@@ -342,12 +333,4 @@ fn network_set(ip: IpVersion, networks: &BTreeSet<IpNet>) -> Set {
     };
     let blocks = Vec::from_iter(networks.iter().map(block));
     Set::ranges(ip.key(), &ranges(blocks.iter(), ip == IpVersion::V4))
-}
-
-/// Returns the unspecified address of the IP version of `like`.
-pub fn unspecified(like: IpAddr) -> IpAddr {
-    match like {
-        IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-    }
 }

@@ -35,7 +35,7 @@ use std::time::{Duration, Instant};
 use ipnet::{IpNet, Ipv4Net};
 use weft_api::Vips;
 use weft_fastpath::vip::frames::AddressClaim;
-use weft_fastpath::vip::{LanNic, Nics};
+use weft_fastpath::vip::{ExternalAddress, IpVersion, LanNic, Nics};
 use weft_fastpath::{Listener, MacAddr, SecondaryInterfaces};
 use weft_gossip::{Mesh, PeerName, Timers};
 
@@ -131,8 +131,8 @@ pub(crate) struct VipController {
     nics: Option<Nics>,
     /// The error from writing the VIP rules to the kernel, if any.
     failure: Option<String>,
-    /// The VIPs whose rules are in the kernel.
-    written: BTreeSet<IpAddr>,
+    /// The addresses whose ingress rules are in the kernel.
+    written: BTreeSet<ExternalAddress>,
     /// Whether this host has usable policies. The hosts of remote backends rely on a VIP's owner to
     /// enforce them.
     has_policies: bool,
@@ -242,13 +242,14 @@ impl VipController {
         self.failure = failure;
     }
 
-    /// Stores for which VIPs the reconciler has written the rules.
-    pub(crate) fn set_written(&mut self, written: &BTreeSet<IpAddr>) {
+    /// Stores for which addresses the reconciler has written the rules.
+    pub(crate) fn set_written(&mut self, written: &BTreeSet<ExternalAddress>) {
         for &address in written.symmetric_difference(&self.written) {
-            if address.is_unspecified() {
-                self.outdated.everything = true;
-            } else {
-                self.outdated.elections.insert(address);
+            match address {
+                ExternalAddress::Host(_) => self.outdated.everything = true,
+                ExternalAddress::Vip(vip) => {
+                    self.outdated.elections.insert(vip);
+                }
             }
         }
         self.written.clone_from(written);
@@ -268,11 +269,10 @@ impl VipController {
 
     /// Whether this host has the ingress rules for an address: as a candidate for that VIP, or as
     /// the fixed owner of its own addresses.
-    fn forwards(&self, address: IpAddr) -> bool {
-        if address.is_unspecified() {
-            self.obstacle().is_none()
-        } else {
-            self.electors.contains_key(&address)
+    fn forwards(&self, address: ExternalAddress) -> bool {
+        match address {
+            ExternalAddress::Host(_) => self.obstacle().is_none(),
+            ExternalAddress::Vip(vip) => self.electors.contains_key(&vip),
         }
     }
 
@@ -294,9 +294,7 @@ impl VipController {
                 .is_some()
         };
         let ports = self.config.ingress.iter();
-        ports.filter_map(move |(port, to)| {
-            (port.address.is_unspecified() || is_on_lan(port.address)).then_some(to)
-        })
+        ports.filter_map(move |(port, to)| port.address.vip().is_none_or(is_on_lan).then_some(to))
     }
 
     /// Returns this host's SNAT address in each IP version.
@@ -419,7 +417,7 @@ impl VipController {
 
         let users = self.config.egress_users(containers);
         let users = users.into_iter().map(|(vip, users)| {
-            let addresses = desired::addresses_of(vip, &users, containers);
+            let addresses = desired::addresses_of(IpVersion::of(vip), &users, containers);
             (vip, EgressUsers(addresses))
         });
         mesh.set_all(users, now);
@@ -489,7 +487,7 @@ impl VipController {
             mac: nic.mac,
             state: CandidateState::Probing,
             has_container: keeps_vip || self.config.is_served(address, containers),
-            lacks_rules: !self.written.contains(&address),
+            lacks_rules: !self.written.contains(&ExternalAddress::Vip(address)),
             snat_address: self
                 .snat_addresses(containers)
                 .find(|own| own.is_ipv4() == address.is_ipv4()),

@@ -32,8 +32,8 @@ use crate::nat::Reserved;
 use crate::pipeline::{
     self, BY_ANNOUNCER, BY_NIC, FROM_GUEST, MARK_UNDERLAY, MarkExt as _, route_marks_of,
 };
-use crate::vip::DesiredVips;
 use crate::vip::egress::{marked, suppress_redirects};
+use crate::vip::{DesiredVips, Source};
 use crate::{MacAddr, marking};
 
 const BRIDGES: &str = "bridges";
@@ -323,7 +323,9 @@ impl SubnetRules<'_> {
                         .accept(),
                 );
             }
-            for (mark, _) in egress.iter().filter(|(_, (vip, _))| prefix.contains(vip)) {
+            let is_inside =
+                |source: &Source| matches!(source, Source::Vip(vip) if prefix.contains(vip));
+            for (mark, _) in egress.iter().filter(|(_, (source, _))| is_inside(source)) {
                 rules.push(
                     to_prefix("as an egress VIP in that subnet")
                         .mark(*mark)

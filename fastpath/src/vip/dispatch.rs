@@ -8,13 +8,13 @@ use weft_nftables::field::TH_DPORT;
 use weft_nftables::{Chain, Rule, Table};
 
 use super::Frontend;
-use super::ingress::name_for;
+use super::ingress::name_at;
 
 const RULES_PER_CHAIN: usize = 16;
 
 /// Returns the name of the chain for a frontend.
 pub(super) fn chain_name(frontend: Frontend) -> String {
-    let stem = name_for(frontend.protocol.name(), frontend.address);
+    let stem = name_at(frontend.protocol.name(), frontend.address);
     format!("{stem}-{}", frontend.first)
 }
 
@@ -46,10 +46,11 @@ pub(super) fn rules(table: &mut Table, frontends: &[Frontend]) -> Vec<Rule> {
 
 #[cfg(test)]
 mod tests {
-    use weft_nftables::Expression;
+    use weft_nftables::{Expression, IpVersion};
 
     use super::*;
     use crate::nat::Protocol;
+    use crate::vip::ExternalAddress;
 
     /// Returns the names of the frontends' chains, each with the most rules that precede it.
     fn leaves(table: &Table, rules: &[Rule]) -> Vec<(String, usize)> {
@@ -72,7 +73,7 @@ mod tests {
     #[test]
     fn each_of_a_thousand_ports_is_found_within_forty_rules() {
         let frontend = |number: u16| Frontend {
-            address: [0; 4].into(),
+            address: ExternalAddress::Host(IpVersion::V4),
             protocol: Protocol::Tcp,
             first: 3 * number,
             last: 3 * number + number % 2,

@@ -18,12 +18,11 @@
 //! it. One drops ICMP redirects, which would make a container keep using a failed owner.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 
 use weft_nftables::{Element, IpVersion, Rule, RuleBuilder, Set, Table, octets, status};
 
 use super::ingress::name_for;
-use super::{DesiredVips, Egress, VipOwner, network_set, through_host};
+use super::{DesiredVips, Egress, Source, VipOwner, network_set, through_host};
 use crate::marking;
 use crate::names::{BridgeName, GROUP, stable_hash};
 use crate::pipeline::{self, MarkExt as _, marks_of};
@@ -33,20 +32,24 @@ const BRIDGES: &str = "bridges";
 /// kube-proxy uses.
 const NUMBER: u32 = 0x3fff;
 
-/// Assigns a mark to each egress VIP. The mark is a hash of the VIP, so it is stable when other
-/// VIPs change. A host that stands in for a VIP has the unspecified address.
+/// Assigns a mark to each egress VIP and egress host. The mark is a hash of the source, so it is
+/// stable when others change.
 pub(crate) fn marked<'a>(
     vips: &'a DesiredVips,
     bridge: &BridgeName,
-) -> BTreeMap<u32, (IpAddr, &'a Egress)> {
+) -> BTreeMap<u32, (&'a Source, &'a Egress)> {
     let mut marked = BTreeMap::new();
     for (source, egress) in &vips.egress {
-        let mut name = octets(source.address);
-        name.extend(source.host.iter().flat_map(|host| host.bytes()));
+        // Routing rules outlive the router, so every version must hash the same bytes.
+        let name = match source {
+            Source::Vip(vip) => octets(*vip),
+            Source::Host(IpVersion::V4, host) => [[0; 4].as_slice(), host.as_bytes()].concat(),
+            Source::Host(IpVersion::V6, host) => [[0; 16].as_slice(), host.as_bytes()].concat(),
+        };
         let first = u32::from(stable_hash(&name));
         let mut marks = (first..=first + NUMBER).map(|number| marks_of(bridge) | number & NUMBER);
         if let Some(mark) = marks.find(|mark| !marked.contains_key(mark)) {
-            marked.insert(mark, (source.address, egress));
+            marked.insert(mark, (source, egress));
         }
     }
     marked
@@ -59,11 +62,13 @@ pub(crate) fn table(vips: &DesiredVips, bridge: &BridgeName) -> Table {
     let mut outward = Vec::new();
     let mut postrouting = Vec::new();
     let mut unmark = Vec::new();
-    for (mark, (address, egress)) in marked(vips, bridge) {
-        let ip = IpVersion::of(address);
-        let mut set = name_for("as", address);
-        if address.is_unspecified() {
-            set = format!("through-{mark:x}");
+    for (mark, (source, egress)) in marked(vips, bridge) {
+        let ip = source.version();
+        let set = match source {
+            Source::Vip(vip) => name_for("as", *vip),
+            Source::Host(..) => format!("through-{mark:x}"),
+        };
+        if matches!(source, Source::Host(..)) {
             if egress.owner == VipOwner::Here {
                 unmark.extend(through_host::refusals(&mut table, mark, ip));
             } else {
@@ -80,7 +85,7 @@ pub(crate) fn table(vips: &DesiredVips, bridge: &BridgeName) -> Table {
             table.add_set(direct, network_set(ip, &egress.direct));
         }
         outward.push(external.mark_set(mark).build());
-        postrouting.extend(translations(mark, address, egress));
+        postrouting.extend(translations(mark, source, egress));
         let clients = egress.clients.keys().copied().map(Element::Address);
         table.add_set(set, Set::new(ip.key(), clients.collect()));
     }
@@ -135,17 +140,17 @@ fn not_outward(replies: Vec<Rule>) -> Vec<Rule> {
     rules
 }
 
-fn translations(mark: u32, address: IpAddr, egress: &Egress) -> Vec<Rule> {
-    let ip = IpVersion::of(address);
+fn translations(mark: u32, source: &Source, egress: &Egress) -> Vec<Rule> {
+    let ip = source.version();
     let mut rules = Vec::new();
-    if !address.is_unspecified() {
+    if let Source::Vip(vip) = source {
         rules.push(
             Rule::new("SNAT to the VIP")
                 .mark(mark)
                 .nfproto(ip)
                 .oifgroup_not(GROUP)
                 .oifname_not_in(BRIDGES)
-                .snat_to(address),
+                .snat_to(*vip),
         );
     }
     // The owner could not reply to an address on another bridge of this host.

@@ -26,7 +26,7 @@ use weft_nftables::{Chain, IpVersion, NatMap, Rule, RuleBuilder, Set, Table, Tra
 use weft_policy::DNS_ADDRESS;
 use weft_problem::DropReason;
 
-use super::{Backend, DesiredVips, Frontend, dispatch, network_set};
+use super::{Backend, DesiredVips, ExternalAddress, Frontend, dispatch, network_set};
 use crate::MacAddr;
 use crate::names::{BridgeName, GROUP};
 use crate::nat::{LOOPBACK, Protocol};
@@ -130,15 +130,14 @@ fn translations(
     let frontends = Vec::from_iter(vips.ingress.keys().copied());
     for same_address in frontends.chunk_by(|one, next| one.address == next.address) {
         let address = same_address[0].address;
-        let chain = name_for("at", address);
+        let chain = name_at("at", address);
         let mut rules = Vec::new();
-        let start = if address.is_unspecified() {
-            rules = not_the_hosts_own(&mut table, vips, IpVersion::of(address));
-            Rule::new("to this host")
-                .nfproto(IpVersion::of(address))
-                .fib_daddr_local()
-        } else {
-            Rule::new("to a VIP").inet_daddr(address)
+        let start = match address {
+            ExternalAddress::Host(ip) => {
+                rules = not_the_hosts_own(&mut table, vips, ip);
+                Rule::new("to this host").nfproto(ip).fib_daddr_local()
+            }
+            ExternalAddress::Vip(vip) => Rule::new("to a VIP").inet_daddr(vip),
         };
         entry.push(start.jump(&chain));
         rules.extend(dispatch::rules(&mut table, same_address));
@@ -263,6 +262,14 @@ fn is_routed_here(rule: RuleBuilder) -> RuleBuilder {
     rule.iifgroup(GROUP)
         .iiftype_ether()
         .starts_with(ETHER_SADDR, [first_octet])
+}
+
+/// Returns the name of a chain or set for the ports at `address`.
+pub(super) fn name_at(what: &str, address: ExternalAddress) -> String {
+    match address {
+        ExternalAddress::Host(ip) => ip.name(&format!("{what}-host")).to_lowercase(),
+        ExternalAddress::Vip(vip) => name_for(what, vip),
+    }
 }
 
 /// Returns a chain or set name that contains an address, in a form that `nft` can parse.

@@ -16,7 +16,7 @@ use netlink_packet_route::address::{
 };
 use netlink_packet_route::link::{LinkAttribute, LinkFlags, LinkLayerType};
 
-use super::{DesiredVips, LanNic, Nics, OwnedVip, VipOwner};
+use super::{DesiredVips, IpVersion, LanNic, Nics, OwnedVip, VipOwner};
 use crate::error::Error;
 use crate::io::netlink::{Kernel, all, ask};
 use crate::io::settings;
@@ -135,13 +135,13 @@ impl VipKeeper {
         }
 
         let mut routes = Vec::new();
-        for (mark, (address, egress)) in super::egress::marked(vips, &self.bridge) {
+        for (mark, (source, egress)) in super::egress::marked(vips, &self.bridge) {
             let target = match egress.owner {
                 VipOwner::Here => Target::Throw,
                 VipOwner::At(owner) => Target::Via(owner),
                 VipOwner::None => Target::BlackHole,
             };
-            routes.extend(marked(mark, address.is_ipv4(), target));
+            routes.extend(marked(mark, source.version() == IpVersion::V4, target));
         }
         results.push(self.routes.converge(&self.kernel, routes).await);
 

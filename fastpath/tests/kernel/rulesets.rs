@@ -12,7 +12,7 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use serde_json::json;
 use weft_fastpath::nat::{HostPort, NatTarget, Protocol, PublishedPort};
-use weft_fastpath::vip::{Backend, Egress, Frontend, VipOwner};
+use weft_fastpath::vip::{Backend, Egress, ExternalAddress, Frontend, Source, VipOwner};
 use weft_fastpath::{
     BridgeName, Compiler, Component, Enforcement, Fact, Filter, Grant, Hidden, HostRules, Inbound,
     Latch, LocalPorts, MacAddr, Marks, Masquerade, Member, NextHop, OwnSubnet, Permits,
@@ -160,7 +160,7 @@ impl Host {
             backend("10.40.0.2:80", false),
         ];
         let frontend = Frontend {
-            address: vip,
+            address: ExternalAddress::Vip(vip),
             protocol: Protocol::Tcp,
             first: 80,
             last: 80,
@@ -176,7 +176,7 @@ impl Host {
         vips.closed = [vip].into();
         vips.snat_addresses = [ip("10.32.0.3")].into();
         vips.ingress = [(frontend, backends)].into();
-        vips.egress = [(vip.into(), egress)].into();
+        vips.egress = [(Source::Vip(vip), egress)].into();
         host.filter.snat_addresses.clone_from(&vips.snat_addresses);
 
         let announcer = MacAddr::from_peer(2);

@@ -254,18 +254,25 @@ struct Owner<'a> {
 
 fn owners(status: &Status) -> BTreeMap<IpAddr, Owner<'_>> {
     let mut owners = BTreeMap::new();
-    for vip in &status.published {
-        let nickname = vip.host.as_deref();
-        let peer = vip.peer.as_deref();
-        owners.insert(vip.address, Owner { nickname, peer });
-    }
-    for vip in &status.egress {
-        let nickname = vip.host.as_deref();
-        let peer = vip.peer.as_deref();
-        owners.insert(vip.address, Owner { nickname, peer });
-    }
     // A host that stands in for a VIP never hands it over.
-    owners.retain(|address, _| !address.is_unspecified());
+    for vip in status
+        .published
+        .iter()
+        .filter(|line| line.fixed_host.is_none())
+    {
+        let nickname = vip.host.as_deref();
+        let peer = vip.peer.as_deref();
+        owners.insert(vip.address, Owner { nickname, peer });
+    }
+    for vip in status
+        .egress
+        .iter()
+        .filter(|line| line.fixed_host.is_none())
+    {
+        let nickname = vip.host.as_deref();
+        let peer = vip.peer.as_deref();
+        owners.insert(vip.address, Owner { nickname, peer });
+    }
     owners
 }
 

@@ -15,7 +15,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use weft_api::{ApiError, Finding, Problem, Response};
-use weft_fastpath::vip::Nics;
+use weft_fastpath::vip::{ExternalAddress, Nics};
 use weft_fastpath::{
     AttachedLink, Component, MacAddr, Nic, PortId, Problems, Remote, SecondaryInterfaces,
 };
@@ -61,8 +61,8 @@ pub struct KernelStatus {
     pub others: SecondaryInterfaces,
     /// The host's NICs; `None` unless VIPs need them.
     pub nics: Option<Nics>,
-    /// The VIPs whose rules, and the policies of whose backends, are in the kernel.
-    pub vips: BTreeSet<IpAddr>,
+    /// The addresses whose ingress rules, and the policies of whose backends, are in the kernel.
+    pub vips: BTreeSet<ExternalAddress>,
     /// The result of [`weft_fastpath::bound_ports`].
     pub bound_ports: BTreeMap<u64, Option<u16>>,
     /// The host's addresses in the underlay; `None` until they have been read.

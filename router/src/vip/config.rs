@@ -1,11 +1,11 @@
 //! The configured VIPs, and the local containers that use them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 
 use weft_api::Vips;
 use weft_fastpath::nat::Protocol;
-use weft_fastpath::vip::Frontend;
+use weft_fastpath::vip::{ExternalAddress, Frontend, IpVersion};
 use weft_gossip::{ClusterEntries, RecordEntry as _};
 
 use super::entries::{Egress, HostEgress, Published, PublishedPorts};
@@ -87,8 +87,8 @@ impl VipConfig {
 
     /// The ingress VIPs from `weft publish`.
     fn ingress_addresses(&self) -> impl Iterator<Item = IpAddr> {
-        let all = self.ingress.keys().map(|frontend| frontend.address);
-        all.filter(|address| !address.is_unspecified())
+        let frontends = self.ingress.keys();
+        frontends.filter_map(|frontend| frontend.address.vip())
     }
 
     /// The nicknames of the hosts that stand in for a VIP.
@@ -181,7 +181,7 @@ impl VipConfig {
     fn ports(&self, address: IpAddr) -> impl Iterator<Item = &Published> {
         self.ingress
             .iter()
-            .filter(move |(frontend, _)| frontend.address == address)
+            .filter(move |(frontend, _)| frontend.address.vip() == Some(address))
             .map(|(_, to)| to)
     }
 
@@ -248,17 +248,14 @@ fn read_published(cluster_entries: &ClusterEntries) -> BTreeMap<Ports, Published
     kept
 }
 
-/// Returns the address of a VIP, or for a host the unspecified one of each IP version that
-/// containers have.
-pub(super) fn addresses_at(place: &Place, settings: &Settings) -> Vec<IpAddr> {
+/// Returns the VIP of a place, or a host's own addresses in each IP version that containers have.
+pub(super) fn addresses_at(place: &Place, settings: &Settings) -> Vec<ExternalAddress> {
     match place {
-        Place::Vip(address) => vec![*address],
-        Place::Host(_) => own_addresses(settings).collect(),
+        Place::Vip(vip) => vec![ExternalAddress::Vip(*vip)],
+        Place::Host(_) => {
+            let six = settings.ipv6.map(|_| IpVersion::V6);
+            let versions = [IpVersion::V4].into_iter().chain(six);
+            versions.map(ExternalAddress::Host).collect()
+        }
     }
-}
-
-/// Returns what stands for a host's own addresses, in each IP version that containers have.
-pub(super) fn own_addresses(settings: &Settings) -> impl Iterator<Item = IpAddr> + use<> {
-    let six = settings.ipv6.map(|_| Ipv6Addr::UNSPECIFIED.into());
-    [Ipv4Addr::UNSPECIFIED.into()].into_iter().chain(six)
 }

@@ -6,10 +6,12 @@
 //! candidate's own programs have its bridge address, which is not exempt.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
-use weft_fastpath::vip::{Backend, DesiredVips, Egress, Frontend, OwnedVip, Source, VipOwner};
+use weft_fastpath::vip::{
+    Backend, DesiredVips, Egress, ExternalAddress, Frontend, IpVersion, OwnedVip, Source, VipOwner,
+};
 use weft_fastpath::{BridgePort, SecondaryInterface, SecondaryInterfaces};
 use weft_gossip::PeerName;
 use weft_policy::Connection;
@@ -54,30 +56,34 @@ pub(super) struct RemoteBackend {
     pub(super) is_denied: bool,
 }
 
-/// Returns the addresses of the containers in `users`, filtered to the IP version of `like`.
+/// Returns the addresses of the containers in `users`, in one IP version.
 pub(super) fn addresses_of(
-    like: IpAddr,
+    ip: IpVersion,
     users: &[&Attachment],
     containers: &Containers,
 ) -> BTreeSet<IpAddr> {
     users
         .iter()
-        .flat_map(|user| of_version(like, containers.all_addresses(user)))
+        .flat_map(|user| of_version(ip, containers.all_addresses(user)))
         .collect()
 }
 
 fn of_version(
-    like: IpAddr,
+    ip: IpVersion,
     addresses: impl IntoIterator<Item = IpAddr>,
 ) -> impl Iterator<Item = IpAddr> {
     addresses
         .into_iter()
-        .filter(move |address| address.is_ipv4() == like.is_ipv4())
+        .filter(move |address| IpVersion::of(*address) == ip)
 }
 
-/// Returns the address at which a remote container gets the clients of `vip`.
-fn backend_address(vip: IpAddr, container: &Listed) -> Option<IpAddr> {
-    of_version(vip, container.named.addresses.iter().copied()).min()
+/// Returns the address at which a remote container gets the clients of `published`.
+fn backend_address(published: ExternalAddress, container: &Listed) -> Option<IpAddr> {
+    of_version(
+        published.version(),
+        container.named.addresses.iter().copied(),
+    )
+    .min()
 }
 
 /// How far away the host of a backend is. The fields are compared in this order.
@@ -208,7 +214,7 @@ impl VipController {
             .config
             .ingress
             .iter()
-            .filter(|(port, _)| port.address == vip)
+            .filter(|(port, _)| port.address.vip() == Some(vip))
         {
             let mut remote = self.remote_backends(*port, to, context);
             if context.containers.serving(&to.name).next().is_some()
@@ -249,7 +255,7 @@ impl VipController {
             .is_some_and(|(_, elector)| elector.is_owner());
         owned.contains_key(&address) != is_owner
             || egress
-                .get(&address.into())
+                .get(&Source::Vip(address))
                 .is_some_and(|egress| egress.owner != self.egress_owner(address, network))
     }
 
@@ -257,7 +263,7 @@ impl VipController {
         match self.advertisements.owner(address, network) {
             Some(peer) if peer == self.settings.me => VipOwner::Here,
             peer => peer
-                .and_then(|peer| self.hosts.bridge_address(peer, address))
+                .and_then(|peer| self.hosts.bridge_address(peer, IpVersion::of(address)))
                 .map_or(VipOwner::None, VipOwner::At),
         }
     }
@@ -306,7 +312,7 @@ impl VipController {
 
         self.add_egress_hosts(&mut desired, context);
         self.add_own_egress(&mut desired, context);
-        let own6 = IpAddr::from(Ipv6Addr::UNSPECIFIED);
+        let own6 = ExternalAddress::Host(IpVersion::V6);
         if desired.ingress.keys().any(|port| port.address == own6) {
             desired.forwarding6.extend(self.nics_with_ipv6());
         }
@@ -316,12 +322,15 @@ impl VipController {
         let via_owner = desired.ingress.extract_if(.., |port, backends| {
             backends.is_empty()
                 && self.config.ingress[port].is_local
-                && !port.address.is_unspecified()
-                && !desired.owned.contains_key(&port.address)
+                && port
+                    .address
+                    .vip()
+                    .is_some_and(|vip| !desired.owned.contains_key(&vip))
         });
         desired.via_owner = via_owner.map(|(port, _)| port).collect();
 
-        let has_egress6 = desired.egress.keys().any(|one| one.address.is_ipv6());
+        let mut sources = desired.egress.keys();
+        let has_egress6 = sources.any(|source| source.version() == IpVersion::V6);
         if !desired.forwarding6.is_empty() || has_egress6 {
             desired
                 .forwarding6
@@ -348,7 +357,7 @@ impl VipController {
     /// router stopped.
     fn needs_router(&self, address: IpAddr, desired: &DesiredVips, network: &Network) -> bool {
         for (port, backends) in &desired.ingress {
-            if port.address == address
+            if port.address.vip() == Some(address)
                 && !backends.is_empty()
                 && backends.iter().all(|backend| backend.needs_router)
             {
@@ -368,16 +377,16 @@ impl VipController {
     }
 
     /// Whether a local backend's replies return through this host, so that it can see the addresses
-    /// of a VIP's clients.
+    /// of its clients in one IP version.
     pub(super) fn sees_client(
         &self,
-        vip: IpAddr,
+        ip: IpVersion,
         backend: &Attachment,
         others: &SecondaryInterfaces,
     ) -> bool {
         // A Docker container replies through Docker's own bridge. Strict reverse-path filtering
         // blocks that asymmetric path.
-        let allows_asymmetric_path = vip.is_ipv4()
+        let allows_asymmetric_path = ip == IpVersion::V4
             && self
                 .nics
                 .as_ref()
@@ -391,15 +400,15 @@ impl VipController {
     /// Returns the backends of a published port. Those in other sites, and after them those on
     /// unreachable hosts, are included only if there are no others.
     fn backends(&self, port: Frontend, to: &Published, context: &PlanContext<'_>) -> Vec<Backend> {
-        let published = port.address;
+        let ip = port.address.version();
         let mut backends = Vec::new();
         for container in context.containers.serving(&to.name) {
             let addresses = context.containers.all_addresses(container);
-            if let Some(address) = of_version(published, addresses).next() {
+            if let Some(address) = of_version(ip, addresses).next() {
                 backends.push(Backend {
                     address: SocketAddr::new(address, to.port),
                     is_local: true,
-                    sees_client: self.sees_client(published, container, context.others),
+                    sees_client: self.sees_client(ip, container, context.others),
                     uses_snat_address: false,
                     needs_router: false,
                 });
@@ -486,21 +495,21 @@ impl VipController {
         ranges.iter().map(IpNet::trunc).collect()
     }
 
-    /// Maps each source address of local containers, in the IP version of `like`, to its
-    /// container's Weft address.
+    /// Maps each source address of local containers, in one IP version, to its container's Weft
+    /// address.
     pub(super) fn local_clients(
         &self,
-        like: IpAddr,
+        ip: IpVersion,
         users: &[&Attachment],
         context: &PlanContext<'_>,
     ) -> BTreeMap<IpAddr, IpAddr> {
         let mut clients = BTreeMap::new();
         for user in users {
-            let own = addresses_of(like, &[user], context.containers);
+            let own = addresses_of(ip, &[user], context.containers);
             let others = other_ports(context.others, user.key.host_veth(&self.settings))
                 .flat_map(|port| port.addresses.iter().copied());
             if let Some(&first) = own.first() {
-                clients.extend(of_version(like, others).map(|other| (other, first)));
+                clients.extend(of_version(ip, others).map(|other| (other, first)));
             }
             clients.extend(own.iter().map(|own| (*own, *own)));
         }
@@ -534,12 +543,12 @@ impl VipController {
                 }
             }
             if let Some(users) = users {
-                clients.extend(self.local_clients(address, users, context));
+                clients.extend(self.local_clients(IpVersion::of(address), users, context));
             }
 
             let owner = self.egress_owner(address, context.network);
             egress.insert(
-                address.into(),
+                Source::Vip(address),
                 Egress {
                     range,
                     clients,
@@ -584,14 +593,15 @@ impl VipController {
                 continue;
             }
             for address in addresses_at(&ports.at, &self.settings) {
-                let hosts = self.trusted_addresses(&ports.at, address);
+                let ip = address.version();
+                let hosts = self.trusted_addresses(&ports.at, ip);
                 if hosts.is_empty() {
                     continue;
                 }
                 // Other hosts forward only to a container's first address, and evaluate policies
                 // only for that address.
                 let first = |one: &&Attachment| {
-                    of_version(address, context.containers.all_addresses(one)).next()
+                    of_version(ip, context.containers.all_addresses(one)).next()
                 };
                 exemptions.trust(Exemption {
                     hosts,
@@ -604,9 +614,9 @@ impl VipController {
         exemptions
     }
 
-    /// Returns the SNAT addresses from which other hosts may forward the clients of a place, in the
-    /// IP version of `like`.
-    fn trusted_addresses(&self, place: &Place, like: IpAddr) -> BTreeSet<IpAddr> {
+    /// Returns the SNAT addresses from which other hosts may forward the clients of a place, in one
+    /// IP version.
+    fn trusted_addresses(&self, place: &Place, ip: IpVersion) -> BTreeSet<IpAddr> {
         let me = self.settings.me;
         match place {
             Place::Vip(vip) => {
@@ -619,7 +629,7 @@ impl VipController {
             Place::Host(nickname) => {
                 let others = self.fixed.called(nickname).filter(|(peer, _)| *peer != me);
                 let first = others.filter_map(|(_, one)| {
-                    of_version(like, one.entry.snat_addresses.iter().copied()).next()
+                    of_version(ip, one.entry.snat_addresses.iter().copied()).next()
                 });
                 first.collect()
             }

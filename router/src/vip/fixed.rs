@@ -9,12 +9,12 @@
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
 use weft_api::{ApiError, DNS_ADDRESS};
 use weft_fastpath::nat::HostPort;
-use weft_fastpath::vip::Frontend;
+use weft_fastpath::vip::{ExternalAddress, Frontend, IpVersion};
 use weft_gossip::{Mesh, PeerName, is_private};
 
 use super::entries::{Forwarder, HostEgressUsers, PortInquiry};
@@ -118,8 +118,13 @@ impl FixedOwners {
     /// Returns the ports of this host that any router asks about, by the number of the inquiry.
     pub(super) fn probes(&self) -> BTreeMap<u64, Frontend> {
         let all = self.inquiries.values().flatten();
-        all.map(|(number, ports)| (*number, ports.frontend(Ipv4Addr::UNSPECIFIED.into())))
-            .collect()
+        all.map(|(number, ports)| {
+            (
+                *number,
+                ports.frontend(ExternalAddress::Host(IpVersion::V4)),
+            )
+        })
+        .collect()
     }
 }
 
@@ -174,7 +179,7 @@ impl VipController {
 
         let probes = self.fixed.probes();
         let has_rules = |address: &IpAddr| {
-            let own = weft_fastpath::vip::unspecified(*address);
+            let own = ExternalAddress::Host(IpVersion::of(*address));
             self.forwards(own) && self.written.contains(&own)
         };
         let answer = |(number, frontend): (&u64, &Frontend)| {

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use ipnet::IpNet;
-use weft_fastpath::vip::{DesiredVips, Egress, LINK_LOCAL, Source, VipOwner, unspecified};
+use weft_fastpath::vip::{DesiredVips, Egress, IpVersion, LINK_LOCAL, Source, VipOwner};
 use weft_fastpath::{MacAddr, SecondaryInterfaces};
 use weft_gossip::Mesh;
 
@@ -43,7 +43,8 @@ impl VipController {
             };
             for user in users {
                 let addresses = containers.all_addresses(user);
-                let returns = |address: &&IpAddr| self.sees_client(**address, user, others);
+                let returns =
+                    |address: &&IpAddr| self.sees_client(IpVersion::of(**address), user, others);
                 entry.returning.extend(addresses.iter().filter(returns));
                 entry.addresses.extend(addresses);
             }
@@ -71,17 +72,17 @@ impl VipController {
                 .collect();
 
             for range in self.egress_ranges(context) {
-                let address = unspecified(range.addr());
-                let next_hop = owner.and_then(|peer| self.hosts.bridge_address(peer, address));
+                let ip = IpVersion::of(range.addr());
+                let next_hop = owner.and_then(|peer| self.hosts.bridge_address(peer, ip));
                 let egress = Egress {
                     range,
-                    clients: self.local_clients(address, &users, context),
+                    clients: self.local_clients(ip, &users, context),
                     owner: next_hop.map_or(VipOwner::None, VipOwner::At),
                     owner_mac: owner.map(|peer| MacAddr::from_peer(peer.as_u64())),
                     direct: direct.clone(),
                 };
-                let host = Some(nickname.to_owned());
-                desired.egress.insert(Source { address, host }, egress);
+                let source = Source::Host(ip, nickname.to_owned());
+                desired.egress.insert(source, egress);
             }
         }
     }
@@ -103,11 +104,8 @@ impl VipController {
                 owner_mac: None,
                 direct: BTreeSet::new(),
             };
-            let source = Source {
-                address: unspecified(range.addr()),
-                host: Some(nickname.clone()),
-            };
-            if source.address.is_ipv6() {
+            let source = Source::Host(IpVersion::of(range.addr()), nickname.clone());
+            if source.version() == IpVersion::V6 {
                 desired.forwarding6.extend(self.nics_with_ipv6());
             }
             desired.egress.insert(source, egress);

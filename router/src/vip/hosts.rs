@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use weft_fastpath::vip::IpVersion;
 use weft_gossip::PeerName;
 
 use super::replace_entry;
@@ -46,14 +47,14 @@ impl RemoteHosts {
         has_changed
     }
 
-    /// Returns the bridge address of `peer`, choosing IPv4 or IPv6 to match `like`.
-    pub(super) fn bridge_address(&self, peer: PeerName, like: IpAddr) -> Option<IpAddr> {
+    /// Returns the bridge address of `peer` in one IP version.
+    pub(super) fn bridge_address(&self, peer: PeerName, ip: IpVersion) -> Option<IpAddr> {
         self.hosts
             .get(&peer)?
             .bridge
             .iter()
             .copied()
-            .find(|address| address.is_ipv4() == like.is_ipv4())
+            .find(|address| IpVersion::of(*address) == ip)
     }
 
     /// Whether the frames to any reachable peer need a running router.

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 use weft_fastpath::nat::Protocol;
-use weft_fastpath::vip::Frontend;
+use weft_fastpath::vip::{ExternalAddress, Frontend};
 use weft_gossip::ClusterEntry;
 use weft_gossip::schema::Unreadable;
 
@@ -83,7 +83,7 @@ impl Ports {
     }
 
     /// Returns these ports at an address, as the kernel's rules have them.
-    pub(super) fn frontend(&self, address: IpAddr) -> Frontend {
+    pub(super) fn frontend(&self, address: ExternalAddress) -> Frontend {
         Frontend {
             address,
             protocol: self.protocol,

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use weft_api::{
     ApiError, Code, Egress, Finding, IdleBackend, Problem, Published, Remedy, Severity,
 };
+use weft_fastpath::vip::{ExternalAddress, IpVersion};
 use weft_gossip::PeerName;
 
 use super::election::{Candidate, CandidateState};
@@ -26,12 +27,17 @@ const INQUIRY_TIMEOUT: Duration = Duration::from_secs(2);
 const SHIFT_LIMIT: u16 = 4096;
 
 impl Place {
-    /// The VIP, or for a host the unspecified IPv4 address.
-    fn address(&self) -> IpAddr {
+    /// The address whose backends the status counts. Every container has IPv4.
+    fn address(&self) -> ExternalAddress {
         match self {
-            Self::Vip(address) => *address,
-            Self::Host(_) => Ipv4Addr::UNSPECIFIED.into(),
+            Self::Vip(vip) => ExternalAddress::Vip(*vip),
+            Self::Host(_) => ExternalAddress::Host(IpVersion::V4),
         }
+    }
+
+    /// The field `address` of the API, which is 0.0.0.0 for a host.
+    fn api_address(&self) -> IpAddr {
+        self.address().vip().unwrap_or(Ipv4Addr::UNSPECIFIED.into())
     }
 
     fn nickname(&self) -> Option<String> {
@@ -202,7 +208,7 @@ impl VipController {
     ) -> Published {
         let owner = self.forwarder(at, network);
         Published {
-            address: at.address(),
+            address: at.api_address(),
             fixed_host: at.nickname(),
             port,
             last_port: None,
@@ -232,7 +238,7 @@ impl VipController {
     /// Returns the ports of `weft publish`, each with its number of backends.
     pub(crate) fn backend_counts(&self, context: &PlanContext<'_>) -> Vec<(Published, usize)> {
         let count = |(line, to): (Published, &entries::Published)| {
-            let backends = context.count_backends(line.address, &to.name);
+            let backends = context.count_backends(IpVersion::of(line.address), &to.name);
             (line, backends)
         };
         self.ingress(context.network).map(count).collect()
@@ -241,8 +247,8 @@ impl VipController {
     pub(crate) fn published(&self, context: &PlanContext<'_>) -> Vec<Published> {
         let network = context.network;
         let lines = self.ingress(network).map(|(line, to)| Published {
-            serving: Some(context.count_backends(line.address, &to.name)),
-            out_of_rotation: context.idle_backends(line.address, &to.name),
+            serving: Some(context.count_backends(IpVersion::of(line.address), &to.name)),
+            out_of_rotation: context.idle_backends(IpVersion::of(line.address), &to.name),
             ..line
         });
         let mut lines: Vec<Published> = lines.collect();
@@ -271,7 +277,7 @@ impl VipController {
             let owner = self.forwarder(&at, network);
             Egress {
                 name,
-                address: at.address(),
+                address: at.api_address(),
                 fixed_host: at.nickname(),
                 host: owner.map(|peer| network.nickname(peer)),
                 peer: owner.map(|peer| peer.to_string()),
@@ -385,7 +391,9 @@ impl VipController {
         let served_elsewhere = kernel.ingress.iter().filter(|(_, backends)| {
             !backends.is_empty() && !backends.iter().any(|backend| backend.is_local)
         });
-        let mut vips: BTreeSet<IpAddr> = served_elsewhere.map(|(port, _)| port.address).collect();
+        let mut vips: BTreeSet<IpAddr> = served_elsewhere
+            .filter_map(|(port, _)| port.address.vip())
+            .collect();
         vips.retain(|vip| kernel.owned.contains_key(vip) && is_routed(vip));
         vips.into_iter().map(|vip| {
             let text = format!(
@@ -402,11 +410,11 @@ impl VipController {
     fn denied_backend_problems(&self, context: &PlanContext<'_>) -> Vec<Problem> {
         let mut problems = BTreeMap::new();
         for (port, backends) in &self.plan.kernel.ingress {
-            let vip = port.address;
-            let at = if vip.is_unspecified() {
-                Place::Host(self.settings.nickname.clone())
-            } else {
-                Place::Vip(vip)
+            let (at, is_owner) = match port.address {
+                ExternalAddress::Host(_) => (Place::Host(self.settings.nickname.clone()), true),
+                ExternalAddress::Vip(vip) => {
+                    (Place::Vip(vip), self.plan.kernel.owned.contains_key(&vip))
+                }
             };
             let Some(to) = self.config.ingress.get(port) else {
                 continue;
@@ -428,7 +436,6 @@ impl VipController {
                  also admits this host's programs; or publish with --local"
             );
             let mut problem = Problem::warning(Code::VipWithoutBackend, &at, text, remedy);
-            let is_owner = vip.is_unspecified() || self.plan.kernel.owned.contains_key(&vip);
             if backends.is_empty() && is_owner {
                 problem.severity = Severity::Error;
             }
@@ -454,7 +461,7 @@ impl VipController {
                 .any(|(peer, one)| peer == owner && one.is_backend())
         };
         // `without_backend` reports a name that has no backend on any host.
-        if !has_backend && context.count_backends(at.address(), name) > 0 {
+        if !has_backend && context.count_backends(at.address().version(), name) > 0 {
             let owner = context.network.nickname(owner);
             return Some(Problem::error(
                 Code::VipWithoutBackend,
@@ -483,17 +490,17 @@ impl VipController {
         name: &str,
         context: &PlanContext<'_>,
     ) -> Option<Problem> {
-        let vip = at.address();
+        let ip = at.address().version();
         let is_elsewhere = matches!(at, Place::Host(host) if *host != self.settings.nickname);
-        if is_elsewhere || !self.forwards(vip) {
+        if is_elsewhere || !self.forwards(at.address()) {
             return None;
         }
         let mut backends = context.containers.serving(name);
-        let affected = backends.find(|backend| !self.sees_client(vip, backend, context.others))?;
+        let affected = backends.find(|backend| !self.sees_client(ip, backend, context.others))?;
 
         let remedy = if !affected.is_docker() {
             "give it a default route through this host, as `weft expose` does"
-        } else if vip.is_ipv4() {
+        } else if ip == IpVersion::V4 {
             "set net.ipv4.conf.all.rp_filter and net.ipv4.conf.default.rp_filter to 2, and use no \
              --internal network"
         } else {
@@ -554,10 +561,9 @@ impl VipController {
 }
 
 impl PlanContext<'_> {
-    /// Counts the containers of this name that can serve, on reachable hosts and in the IP version
-    /// of `vip`.
-    fn count_backends(&self, vip: IpAddr, name: &str) -> usize {
-        let fits = |address: &IpAddr| address.is_ipv4() == vip.is_ipv4();
+    /// Counts the containers of this name that can serve, on reachable hosts and in one IP version.
+    fn count_backends(&self, ip: IpVersion, name: &str) -> usize {
+        let fits = |address: &IpAddr| IpVersion::of(*address) == ip;
         let here = self
             .containers
             .serving(name)
@@ -568,15 +574,15 @@ impl PlanContext<'_> {
         here.count() + elsewhere.count()
     }
 
-    /// Returns the containers of this name that are out of rotation, in the IP version of `vip`.
-    fn idle_backends(&self, vip: IpAddr, name: &str) -> Vec<IdleBackend> {
+    /// Returns the containers of this name that are out of rotation, in one IP version.
+    fn idle_backends(&self, ip: IpVersion, name: &str) -> Vec<IdleBackend> {
         let idle = self.names.called(name).filter_map(|(peer, container)| {
             let reason = container.out_of_rotation(peer, self.network)?;
             let address = *container
                 .named
                 .addresses
                 .iter()
-                .find(|address| address.is_ipv4() == vip.is_ipv4())?;
+                .find(|address| IpVersion::of(**address) == ip)?;
             Some(IdleBackend {
                 address,
                 host: self.network.nickname(peer),
@@ -589,7 +595,7 @@ impl PlanContext<'_> {
 
     /// Reports that no container of this name can serve the clients of a place.
     fn without_backend(&self, at: &Place, name: &str) -> Option<Problem> {
-        if self.count_backends(at.address(), name) > 0 {
+        if self.count_backends(at.address().version(), name) > 0 {
             return None;
         }
         let lost: BTreeSet<String> = self

@@ -153,7 +153,7 @@ fn a_candidate_asks_for_the_trust_of_backends_only_once_its_kernel_has_their_pol
         .node
         .local
         .vips
-        .set_written(&bench.node.desired_host().rules.vips.closed);
+        .set_written(&bench.node.desired_host().rules.vips.translated());
     bench.node.handle_timeout(bench.now);
     bench.quiet();
     assert!(!lacks_rules(&bench));

@@ -357,10 +357,14 @@ fn vips(status: &Status) -> Vec<Sample> {
     let published = status
         .published
         .iter()
+        .filter(|line| line.fixed_host.is_none())
         .map(|line| (line.address, &line.peer));
-    let egress = status.egress.iter().map(|line| (line.address, &line.peer));
-    let all = published.chain(egress);
-    let owners: BTreeMap<_, _> = all.filter(|(vip, _)| !vip.is_unspecified()).collect();
+    let egress = status
+        .egress
+        .iter()
+        .filter(|line| line.fixed_host.is_none())
+        .map(|line| (line.address, &line.peer));
+    let owners: BTreeMap<_, _> = published.chain(egress).collect();
     let is_ours = |owner: &Option<String>| owner.as_ref() == Some(&status.peer.name);
     owners
         .into_iter()
