@@ -6,6 +6,7 @@ mod gateway;
 pub(crate) mod heartbeat;
 pub(crate) mod host;
 mod interface;
+mod published;
 pub(crate) mod reconcile;
 mod resolver;
 pub(crate) mod routing;

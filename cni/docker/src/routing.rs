@@ -19,6 +19,7 @@
 //! admits too. The main table is left to Docker, which adds no interface whose subnet has a route
 //! there. The number of the table `T` is the interface's IPv4 address.
 
+pub(crate) mod published;
 mod replies;
 mod tracker;
 
@@ -27,7 +28,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 
 use ipnet::IpNet;
-use weft_api::{DockerMembers, DockerNetwork};
+use weft_api::{DockerMembers, DockerNetwork, ReplyRoute};
 
 use crate::driver::ON_LINK_ROUTES;
 use crate::sandboxes::Link;
@@ -73,6 +74,8 @@ pub(crate) struct Desired {
     members: BTreeMap<IpAddr, usize>,
     /// Whether no member is missing. Otherwise the host routes in the kernel stay.
     has_all_members: bool,
+    /// Its addresses to which `weft publish` forwards.
+    published: BTreeMap<IpAddr, ReplyRoute>,
 }
 
 /// A route without a next hop.
@@ -189,7 +192,13 @@ impl Desired {
                 members.extend(network.addresses.iter().map(|one| (*one, further)));
             }
         }
+        let own = endpoints.iter().flat_map(|own| &own.link.addresses);
+        let published = own.filter_map(|own| {
+            let route = known?.published.get(&own.addr())?;
+            Some((own.addr(), route.clone()))
+        });
         Self {
+            published: published.collect(),
             has_all_members: !has_several || known.is_some_and(|known| known.is_complete),
             paths,
             connections,

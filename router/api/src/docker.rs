@@ -94,6 +94,17 @@ pub struct DockerMembers {
     /// The networks by name. If one is shared, so are all shared ones listed, and the containers
     /// without a network have the empty name.
     pub networks: BTreeMap<String, NetworkMembers>,
+    /// The local addresses to which `weft publish` forwards.
+    pub published: BTreeMap<IpAddr, ReplyRoute>,
+}
+
+/// The route by which a backend answers the clients that it has no other route to.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplyRoute {
+    /// The host's address on the bridge.
+    pub gateway: IpAddr,
+    /// The backend's published ports: the IP protocol number, and the first and the last port.
+    pub ports: BTreeSet<(u8, u16, u16)>,
 }
 
 /// The members of one network, on all hosts.

@@ -165,7 +165,8 @@ fn converge(desired: &Desired) -> Result<bool> {
         let mut found = Observed::default();
         netlink(async |handle| {
             found = observe(&handle).await?;
-            apply(&handle, &desired.plan(&found)).await
+            apply(&handle, &desired.plan(&found)).await?;
+            super::published::converge(&handle, desired, &found).await
         })?;
         if !desired.applies_to(&found) {
             return Ok(false);

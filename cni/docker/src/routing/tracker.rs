@@ -109,8 +109,7 @@ impl Tracker {
     pub(crate) fn handle_members(&mut self, members: DockerMembers, now: Instant) {
         self.members = Some(members);
         let all = self.containers.values().map(|one| &one.desired);
-        let with_several = all.filter(|one| one.links().count() > 1).cloned();
-        for desired in Vec::from_iter(with_several) {
+        for desired in Vec::from_iter(all.cloned()) {
             self.set(desired.paths, desired.connections, now);
         }
     }
