@@ -56,17 +56,16 @@ export LIBPCAP_LIBDIR="$work/lib"
 flags="-C linker=$gcc -C target-feature=+crt-static"
 flags="$flags --remap-path-prefix=$root=/weft --remap-path-prefix=$static=/build"
 flags="$flags --remap-path-prefix=${CARGO_HOME:-$HOME/.cargo}=/cargo"
+# The linker warns of each function that may load an NSS module, which static.c prevents.
+flags="$flags -A linker_messages"
 # static.o comes after libc on the linker's command line, so -u pulls in the libc symbol that it
 # needs.
 export RUSTFLAGS="$flags -C link-arg=$work/lib/static.o -C link-arg=-Wl,-u,__nss_configure_lookup"
 
-# The linker warns of each function that may load an NSS module, which static.c prevents.
-export CARGO_BUILD_WARNINGS=allow
-
 # A trial link, because the real one comes after minutes of compiling. Another distribution's
 # libpcap may need more libraries. `pcap_create` refers to every capture backend.
 # shellcheck disable=SC2086 # Cargo splits the flags in the same way
-if ! rustc - --target "$triple" $RUSTFLAGS -A linker_messages -L "$work/lib" -l pcap \
+if ! rustc - --target "$triple" $RUSTFLAGS -L "$work/lib" -l pcap \
   -o "$work/trial" <<'RUST'
 unsafe extern "C" { fn pcap_create(); }
 fn main() { unsafe { pcap_create() } }
