@@ -136,7 +136,7 @@ impl Container {
         Ok(CniAdd {
             name: self.interface(),
             network: weft_api::PODMAN_NETWORK.to_owned(),
-            runtime: weft_api::Runtime::Podman.unless_implied_by(weft_api::PODMAN_NETWORK),
+            runtime: Some(weft_api::Runtime::Podman),
             netns: netns.to_owned(),
             bridge: None,
             mtu: self.network.mtu()?,

@@ -40,10 +40,8 @@ pub(crate) const HOST_VETH_PREFIX: &str = "wv";
 
 /// The purpose in the names of the two tables that have nearly all rules, and the latch's marks.
 ///
-/// Weft 0.2 keeps only those marks in tables of this name. After a rollback it replaces them last,
-/// when its own rules are in force, so nothing opens and no packet is lost. It would overwrite
-/// `weft-<bridge>` before it has restored the policies, and delete a table of any other name before
-/// it marks frames itself.
+/// An upgrade and a rollback change these tables in place, in one transaction. Under another name,
+/// both versions' rules would be in force at once.
 pub(crate) const RULESET: &str = "_latch";
 
 /// The maximum length of an interface name, in bytes.

@@ -329,7 +329,6 @@ impl PolicyEngine {
                 self.published.enforced
             },
             has_unreadable: !self.applied.are_readable(),
-            knows_networks: true,
         };
         if self.published != state {
             self.published = state;

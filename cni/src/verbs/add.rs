@@ -104,7 +104,7 @@ fn request(call: &CniCall, conf: &NetConf) -> CniAdd {
     CniAdd {
         name: call.name.clone(),
         network: conf.name.clone(),
-        runtime: weft_api::Runtime::Cni.unless_implied_by(&conf.name),
+        runtime: Some(weft_api::Runtime::Cni),
         netns: call.netns.clone(),
         bridge: conf.bridge.clone(),
         mtu: conf.mtu(),

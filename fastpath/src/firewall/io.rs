@@ -45,18 +45,6 @@ pub use diagnosis::OtherFirewalls;
 pub use filters::Filters;
 pub use forward::{ForwardChains, ForwardReport};
 
-/// The tables in which Weft 0.2 has the parts that a restarted router reads or keeps.
-const FORMER_TABLES: [(Stage, Family, &str); 8] = [
-    (pipeline::FILTER_INPUT, Family::Inet, ""),
-    (pipeline::MASQUERADE, Family::Ipv4, ""),
-    (pipeline::POLICY_FORWARD, Family::Inet, "policy"),
-    (pipeline::POLICY_FRAMES, Family::Bridge, "policy"),
-    (pipeline::PERMITS_IN, Family::Bridge, "permit"),
-    (pipeline::GATEWAY_PERMITS_IN, Family::Inet, "permit"),
-    (pipeline::ROUTE_MARK, Family::Inet, "subnets"),
-    (pipeline::NOT_A_ROUTER, Family::Inet, "forwarding"),
-];
-
 /// Policies that a table has, as long as its connection is in this epoch.
 struct Written {
     stage: Stage,
@@ -256,7 +244,7 @@ impl Firewall {
 
         // Tell the conntrack cleaner. An empty conntrack table is taken to mean that it was off.
         let created = created.into_inner();
-        let is_new = |stage| created.contains(&stage) && self.calls(stage) && !self.had(stage);
+        let is_new = |stage| created.contains(&stage) && self.calls(stage);
         let has_new_policies = was_untracked && is_new(pipeline::POLICY_FORWARD);
         let has_new_routes = is_new(pipeline::ROUTE_MARK) || is_new(pipeline::NOT_A_ROUTER);
         if has_new_policies {
@@ -439,24 +427,13 @@ impl Firewall {
     }
 
     /// Lists the tables that are named like those of this bridge, but that only another version of
-    /// Weft writes. Those with the rules that `enforcement` inherits are left out.
+    /// Weft writes.
     ///
     /// # Errors
     /// Fails if the kernel rejects the request. A kernel without nf_tables has no tables.
-    pub fn unknown_tables(&self, enforcement: &Enforcement) -> Result<Vec<TableId>, Error> {
+    pub fn unknown_tables(&self) -> Result<Vec<TableId>, Error> {
         let mut known = Vec::from(TABLES.map(|table| table.id(&self.bridge)));
         known.extend([native::table_id, latch::new_ports::table_id].map(|id| id(&self.bridge)));
-        if enforcement.inherits_a_table() {
-            known.extend(self.former_table(pipeline::POLICY_FRAMES));
-        }
-        if enforcement.is_inherited() {
-            let stages = [
-                pipeline::POLICY_FORWARD,
-                pipeline::PERMITS_IN,
-                pipeline::GATEWAY_PERMITS_IN,
-            ];
-            known.extend(stages.into_iter().filter_map(|one| self.former_table(one)));
-        }
         let is_known = |table: &TableId| {
             let mut known = known.iter();
             known.any(|one| one.family == table.family && one.name == table.name)
@@ -467,8 +444,8 @@ impl Firewall {
     }
 
     /// Removes the [unknown tables](Self::unknown_tables), continuing after errors.
-    pub fn remove_unknown_tables(&self, enforcement: &Enforcement, done: &mut Teardown) {
-        let tables = match self.unknown_tables(enforcement) {
+    pub fn remove_unknown_tables(&self, done: &mut Teardown) {
+        let tables = match self.unknown_tables() {
             Ok(tables) => tables,
             Err(error) => {
                 done.errors.push(error);
@@ -488,38 +465,14 @@ impl Firewall {
         ruleset::is_called(self.connection(stage.table).cached(), stage)
     }
 
-    fn former_table(&self, stage: Stage) -> Option<TableId> {
-        let (_, family, purpose) = FORMER_TABLES.into_iter().find(|(one, ..)| *one == stage)?;
-        Some(TableId {
-            family,
-            name: table_name(purpose, &self.bridge),
-            what: stage.table.what,
-        })
-    }
-
-    /// Reads the table in which Weft 0.2 has the part of a stage, unless it is half-created.
-    fn former_part(&self, stage: Stage) -> Result<Option<Table>, Error> {
-        let Some(id) = self.former_table(stage) else {
-            return Ok(None);
-        };
-        let (_, state) = self.session.connect(id).observe()?;
-        Ok(state.table.filter(Table::has_base_chain))
-    }
-
-    /// Whether the kernel has such a table.
-    fn had(&self, stage: Stage) -> bool {
-        matches!(self.former_part(stage), Ok(Some(_)))
-    }
-
     /// Reads the part of a stage, if that is in effect.
     fn found(&self, stage: Stage) -> Result<Option<Table>, Error> {
         let connection = self.connection(stage.table);
-        let part = if connection.is_unchanged()? {
+        Ok(if connection.is_unchanged()? {
             ruleset::part(connection.cached(), stage)
         } else {
             ruleset::part(self.observe(stage.table)?.table.as_ref(), stage)
-        };
-        part.map_or_else(|| self.former_part(stage), |part| Ok(Some(part)))
+        })
     }
 
     /// Whether Weft's rules are already installed. This reads only the smaller table.
@@ -630,7 +583,7 @@ impl Firewall {
                 Err(error) => done.errors.push(error.into()),
             }
         }
-        self.remove_unknown_tables(&Enforcement::default(), done);
+        self.remove_unknown_tables(done);
         let report = self.forward.converge(&HostRules::default()).await;
         for change in report.changes {
             done.removed.push(format!(

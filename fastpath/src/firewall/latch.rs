@@ -100,7 +100,7 @@ impl Latch {
     ///
     /// After a flush, the rules must come back one transaction earlier: a packet that has passed
     /// their hook just before could otherwise be marked just after. And the router cannot restore
-    /// rules that it `inherits`, so it then only keeps a latch, also that of Weft 0.2.
+    /// rules that it `inherits`, so it then only keeps a latch.
     pub(super) fn part(
         &self,
         own: OwnTable,
@@ -194,14 +194,10 @@ impl Latch {
     }
 }
 
-/// Whether the table in the kernel has a latch, also that of Weft 0.2.
+/// Whether the table in the kernel has a latch.
 pub(super) fn is_in(found: Option<&Table>) -> bool {
-    let maps = [
-        LEAVE.to_owned(),
-        pipeline::LATCH_PORTS.prefix().to_owned() + LEAVE,
-    ];
-    let found = found.filter(|found| found.has_base_chain());
-    found.is_some_and(|found| maps.iter().any(|map| found.sets.contains_key(map)))
+    let map = pipeline::LATCH_PORTS.prefix().to_owned() + LEAVE;
+    found.is_some_and(|found| found.has_base_chain() && found.sets.contains_key(&map))
 }
 
 /// Returns a chain that leads through this map, or drops if a flush has emptied it.

@@ -36,7 +36,7 @@ pub struct CniAdd {
     pub name: CniName,
     /// The CNI network name. A CNI `GC` affects only the interfaces of one network.
     pub network: String,
-    /// The runtime, [unless `network` implies it](Runtime::unless_implied_by).
+    /// The runtime. Without it, `network` [implies one](Runtime::implied_by).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub runtime: Option<Runtime>,
     /// The path of the namespace, only for logs and status; the router uses the descriptor.

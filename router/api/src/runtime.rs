@@ -45,8 +45,7 @@ impl Runtime {
         }
     }
 
-    /// Returns the runtime as it is sent or stored. It is left out where `network` implies it,
-    /// because a router of version 0.1 refuses a request with that field.
+    /// Returns the runtime as it is stored: it is left out where `network` implies it.
     pub fn unless_implied_by(self, network: &str) -> Option<Self> {
         (self != Self::implied_by(network)).then_some(self)
     }

@@ -249,8 +249,7 @@ pub struct PolicyState {
     pub enforced: Option<u64>,
     #[prost(bool, tag = "3")]
     pub has_unreadable: bool,
-    #[prost(bool, tag = "4")]
-    pub knows_networks: bool,
+    // Tag 4 is reserved: routers before 0.4 set it, and only 0.2 reads it.
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]

@@ -12,7 +12,6 @@ use super::calls::{Attempt, Calls, Success, reject};
 use crate::api::{Failure, done};
 use crate::containers::machine_names::MachineName;
 use crate::entries::{self, author, conflict, unreachable_peer};
-use crate::peers::entries::Software;
 use crate::peers::network::joining;
 use crate::policy::entries::AppliedPolicy;
 use crate::reconcile::Pending;
@@ -44,7 +43,6 @@ impl Calls<'_> {
             } else if let Some((name, machine)) = entry.read::<MachineName>() {
                 if let Some(machine) = machine.into_result().map_err(|_| unreadable())? {
                     machine.check(&name, &self.local.names)?;
-                    self.check_all_have([0, 3], "the name of a machine")?;
                 }
             } else if let Some((ports, to)) = Ports::read(entry) {
                 published.insert(ports, to.map_err(|_| unreadable())?);
@@ -57,7 +55,6 @@ impl Calls<'_> {
                 }
             } else if let Some((name, egress)) = entry.read::<HostEgress>() {
                 if let Some(HostEgress(host)) = egress.into_result().map_err(|_| unreadable())? {
-                    self.check_all_have([0, 3], "egress through a host")?;
                     lines.extend(self.check_name(&name)?);
                     let found = VipController::find_host(&host, &self.peers.network);
                     found.map_err(ApiError::failed)?;
@@ -115,7 +112,7 @@ impl Calls<'_> {
         ))
     }
 
-    /// Refuses a new `ClusterNetworkPolicy` that some host would not enforce.
+    /// Refuses a new `ClusterNetworkPolicy` in a cluster that Kubernetes manages.
     fn check_cluster_policies(
         &self,
         change: &BTreeMap<String, Option<AppliedPolicy>>,
@@ -129,25 +126,7 @@ impl Calls<'_> {
                         ClusterNetworkPolicy with kubectl";
             return Err(ApiError::failed(text).into());
         }
-        self.check_all_have([0, 3], "a ClusterNetworkPolicy")
-    }
-
-    /// Fails while a host is older than `release`, the first that reads `what`.
-    fn check_all_have(&self, release: [u32; 2], what: &str) -> Result<(), Failure> {
-        let network = &self.peers.network;
-        let old: BTreeSet<&str> = network
-            .mesh
-            .records()
-            .filter(|record| !network.is_other_cluster(record.name))
-            .filter(|record| Software::is_older(record, release))
-            .map(|record| record.nickname.as_str())
-            .collect();
-        if old.is_empty() {
-            return Ok(());
-        }
-        let old = Vec::from_iter(old).join(", ");
-        let text = format!("Weft on {old} is too old for {what}; upgrade it, or remove the host");
-        Err(ApiError::failed(text).into())
+        Ok(())
     }
 
     /// Validates the ports that a change publishes, and returns hints. `None` removes ports.
@@ -158,9 +137,6 @@ impl Calls<'_> {
         let mut lines = Vec::new();
         for (ports, to) in change {
             let Some(to) = to else { continue };
-            if !ports.is_one_of_vip() {
-                self.check_all_have([0, 3], "a range of ports, or a port of a host")?;
-            }
             lines.extend(self.check_name(&to.name)?);
             let network = &self.peers.network;
             let vips = &mut self.local.vips;

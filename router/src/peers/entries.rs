@@ -164,12 +164,6 @@ impl Software {
         let remedy = format!("upgrade {older}, by one minor version at a time");
         Some(Problem::error(Code::VersionMismatch, nickname, text, remedy).about([record.name]))
     }
-
-    /// Whether a record names a version before this major and minor number.
-    pub(crate) fn is_older(record: &Record, release: [u32; 2]) -> bool {
-        let version = Self::version_of(record).unwrap_or_default();
-        series(&version).is_some_and(|own| own < release.into())
-    }
 }
 
 /// Returns the major and the minor number of a version.

@@ -62,8 +62,6 @@ pub struct PolicyState {
     pub enforced: Option<PolicyHash>,
     /// Whether the router cannot read one of its policies.
     pub has_unreadable: bool,
-    /// Whether the router's version enforces private networks.
-    pub knows_networks: bool,
 }
 
 impl PolicyState {
@@ -109,7 +107,6 @@ impl Schema for PolicyState {
             known: self.known,
             enforced: self.enforced,
             has_unreadable: self.has_unreadable,
-            knows_networks: self.knows_networks,
         }
     }
 
@@ -118,7 +115,6 @@ impl Schema for PolicyState {
             known: wire.known,
             enforced: wire.enforced,
             has_unreadable: wire.has_unreadable,
-            knows_networks: wire.knows_networks,
         })
     }
 }

@@ -89,15 +89,13 @@ helm_bad_upgrade() { # no router starts with this setting
     helm rollback weft && rolled_out && arrived 0.5 0
 }
 
-# As a tool does after a failure. The DaemonSet stands for the hook that chart 0.2.0 leaves behind.
-helm_reinstall() {
+helm_reinstall() { # as a tool does after a failure
   local before
   before=$(address near; address far)
   traffic
   helm get values weft -o yaml >"$K/now/values.yaml" && helm uninstall weft --wait &&
-    ours create -f "$here/stale-hook.yaml" && soon says ImagePull ours get pods &&
     helm install weft "$chart" -f "$K/now/values.yaml" && rolled_out && arrived 60 6000 &&
-    [ "$(address near; address far)" = "$before" ] && ! ours get daemonset weft-uninstall
+    [ "$(address near; address far)" = "$before" ]
 }
 
 helm_uninstall() { # as the guide says

@@ -274,7 +274,6 @@ fn policies(golden: &mut Golden) {
         known: Some(1),
         enforced: Some(2),
         has_unreadable: false,
-        knows_networks: false,
     };
     golden.entry("policy-state", &(), &state);
     golden.entry(
@@ -432,15 +431,11 @@ fn a_containers_networks_and_the_labels_of_its_image_keep_their_meaning() {
 }
 
 #[test]
-fn a_router_that_enforces_networks_keeps_saying_so() {
+fn a_policy_state_with_the_reserved_field_is_readable() {
     let mut golden = Golden::parse(include_str!(
         "../../../../tests/golden/0.2/entries/knows-networks.txt"
     ));
-    let state = PolicyState {
-        knows_networks: true,
-        ..PolicyState::default()
-    };
-    golden.entry("knows-networks", &(), &state);
+    golden.entry("knows-networks", &(), &PolicyState::default());
     golden.finish();
 }
 

@@ -126,7 +126,7 @@ fn a_cni_network_with_the_name_of_a_runtime_stays_one_of_cni() {
         let mut bench = Bench::new();
         bench.wired(CniAdd {
             network: network.to_owned(),
-            runtime: weft_api::Runtime::Cni.unless_implied_by(network),
+            runtime: Some(weft_api::Runtime::Cni),
             ..add("c1")
         });
         assert!(!bench.node.status(bench.now).exposed.is_empty());

@@ -6,8 +6,6 @@ use weft_schema::Kind;
 use super::*;
 use crate::peers::entries::{HostProblems, Software};
 use crate::policy::entries::AppliedPolicy;
-use crate::vip::entries::{HostEgress, Published};
-use crate::vip::ports::{Place, Ports};
 
 /// A value without any field that this version knows.
 struct Later<const KIND: u16>;
@@ -83,48 +81,6 @@ fn an_unreadable_record_entry_is_reported_with_the_version_that_reads_it() {
             .contains("upgrade this host to Weft 9.0.0"),
         "{problem:?}"
     );
-}
-
-#[test]
-fn an_entry_that_a_host_is_too_old_for_is_refused_with_its_name() {
-    let fence = weft_policy::Object {
-        kind: weft_policy::Kind::ClusterNetworkPolicy,
-        namespace: String::new(),
-        name: "fence".into(),
-        spec: serde_json::json!({"tier": "Admin", "priority": 1, "subject": {"namespaces": {}}}),
-    };
-    let ports = Ports {
-        at: Place::Host("here".into()),
-        protocol: weft_fastpath::nat::Protocol::Tcp,
-        first: 25,
-        last: 25,
-    };
-    let to = Published {
-        name: "web".into(),
-        port: 25,
-        is_local: false,
-    };
-    let entries = [
-        ClusterEntry::new(
-            &AppliedPolicy::id(&fence),
-            Some(&AppliedPolicy::from(&fence)),
-        ),
-        ClusterEntry::new(&"web".to_owned(), Some(&HostEgress("here".into()))),
-        ports.entry(Some(to)),
-    ];
-    for (version, is_too_old) in [("0.2.9", true), ("0.3.0-rc.1", false)] {
-        for entry in &entries {
-            let mut bench = beside::<1000>(version);
-            for _ in 0..5 {
-                bench.quiet();
-            }
-            let entries = vec![hex::encode(entry.encode())];
-            bench.call(Request::SetClusterEntries { entries });
-            let outputs = bench.quiet();
-            let names_it = |output| is_error_with(output, "Weft on there is too old");
-            assert_eq!(outputs.iter().any(names_it), is_too_old, "{outputs:?}");
-        }
-    }
 }
 
 #[test]

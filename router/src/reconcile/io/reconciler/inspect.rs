@@ -45,7 +45,7 @@ async fn plan(fastpath: &Fastpath, desired: &DesiredKernel) -> Result<Vec<String
     let latch = super::latch::desired(desired);
     let parts = desired.ruleset(&filter, &latch).parts(Grant::All);
     lines.extend(firewall.plan(&parts)?.iter().map(ToString::to_string));
-    for table in firewall.unknown_tables(&desired.local.enforcement)? {
+    for table in firewall.unknown_tables()? {
         lines.push(format!("delete the {table}"));
     }
     // `true` assumes the source filter, which a resync writes before the VXLAN device.

@@ -35,7 +35,7 @@ pub(super) fn write(
     let is_written = |component: &Component| errors.get(component).is_none_or(Vec::is_empty);
     if restricting.iter().all(is_written) {
         let mut done = Teardown::default();
-        firewall.remove_unknown_tables(enforcement, &mut done);
+        firewall.remove_unknown_tables(&mut done);
         for table in done.removed {
             tracing::info!(%table, "removed a table of another version of Weft");
         }
