@@ -6,7 +6,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
-use crate::table::Element;
+use crate::table::{Bound, Element};
 
 /// The number of consecutive addresses in one bitmap.
 const WIDTH: u8 = 128;
@@ -75,13 +75,14 @@ impl Elements {
 
     /// Returns the elements to remove and those to add, so that the set equals `other`. `None` if
     /// it does already.
+    ///
+    /// An interval changes as a whole, because the kernel refuses a new bound inside of one.
     pub fn changes_to(&self, other: &Self) -> Option<(Self, Self)> {
         // An unchanged clone shares the `Arc`, which compares pointers first.
         if self == other {
             return None;
         }
-        let changed = self.others.symmetric_difference(&other.others).cloned();
-        let (removed, added) = changed.partition(|element| self.others.contains(element));
+        let (removed, added) = differences(&self.others, &other.others);
         let only_in = |one: &Self, other: &Self, others| {
             let bitmaps = one.addresses.iter();
             let bitmaps = bitmaps.map(|(first, bitmap)| (*first, bitmap & !other.bitmap(*first)));
@@ -96,6 +97,38 @@ impl Elements {
     fn bitmap(&self, first: IpAddr) -> u128 {
         self.addresses.get(&first).copied().unwrap_or_default()
     }
+}
+
+/// Returns the elements that only `old` has, and those that only `new` has. The bounds of an
+/// interval count as one element.
+fn differences(
+    old: &BTreeSet<Element>,
+    new: &BTreeSet<Element>,
+) -> (BTreeSet<Element>, BTreeSet<Element>) {
+    if old.first().and_then(bound).is_none() {
+        return (old - new, new - old);
+    }
+    let (old, new) = (intervals(old), intervals(new));
+    let only_in = |these: &BTreeSet<Vec<&Element>>, those| {
+        let bounds = these.difference(those).flatten();
+        bounds.copied().cloned().collect()
+    };
+    (only_in(&old, &new), only_in(&new, &old))
+}
+
+/// Groups the bounds of an interval set. The last interval may lack its end, and `nft` writes an
+/// end before the first.
+fn intervals(bounds: &BTreeSet<Element>) -> BTreeSet<Vec<&Element>> {
+    let bounds = Vec::from_iter(bounds);
+    let intervals = bounds.chunk_by(|_, next| bound(next) == Some(Bound::End));
+    intervals.map(<[_]>::to_vec).collect()
+}
+
+fn bound(element: &Element) -> Option<Bound> {
+    let (Element::Bound(_, bound) | Element::PortBound(_, bound)) = element else {
+        return None;
+    };
+    Some(*bound)
 }
 
 /// Returns the first address of the bitmap that holds `address`, and the mask of its bit.

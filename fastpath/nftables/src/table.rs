@@ -728,13 +728,14 @@ pub enum Element {
     Other(Vec<u8>),
 }
 
-/// One end of an interval.
+/// One end of an interval. Where two intervals touch, the end of the first sorts before the start of
+/// the second.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Bound {
-    /// The first value in the interval.
-    Begin,
     /// The first value after the interval.
     End,
+    /// The first value in the interval.
+    Begin,
 }
 
 impl fmt::Display for Element {

@@ -25,6 +25,7 @@ mod packet;
 mod ports;
 mod probe;
 mod rulesets;
+mod sets;
 mod undo;
 mod vxlan;
 mod world;
