@@ -188,6 +188,7 @@ impl Updates {
                 .values()
                 .map(|node| node.endpoint.clone())
                 .collect(),
+            node_networks: [].into(),
             namespaces: namespaces
                 .map(|(name, namespace)| (name.clone(), namespace.labels.clone()))
                 .collect(),

@@ -104,6 +104,7 @@ impl Objects {
         Self {
             pods,
             nodes: Vec::new(),
+            node_networks: [].into(),
             namespaces,
             policies,
         }

@@ -34,6 +34,7 @@
 //! };
 //! let objects = Objects {
 //!     pods: vec![pod("web", client), pod("db", server)],
+//!     node_networks: [].into(),
 //!     namespaces: [("shop".into(), labels([("team", "shop")]))].into(),
 //!     policies: vec![policy],
 //!     nodes: Vec::new(),

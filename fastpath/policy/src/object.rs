@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -21,6 +22,9 @@ pub struct Objects {
     pub pods: Vec<Pod>,
     /// The nodes of the cluster, modelled as pods. Only their names, labels and addresses are used.
     pub nodes: Vec<Pod>,
+    /// The networks behind the published ports of a node, by its name. Policies see those ports
+    /// after DNAT, so a rule for the node also matches these networks.
+    pub node_networks: BTreeMap<String, BTreeSet<IpNet>>,
     /// The labels of each namespace.
     pub namespaces: BTreeMap<String, Labels>,
     /// The policy objects.

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use ipnet::IpNet;
 use serde::{Deserialize, Deserializer};
 
 use crate::budget::{self, Budget};
@@ -306,6 +307,14 @@ impl<'a> Groups<'a> {
             .map(|(at, _)| at)
             .collect();
         self.add(name, members)
+    }
+
+    /// Returns the [networks](Objects::node_networks) of the nodes that a selector matches.
+    pub(crate) fn node_networks(&self, selector: &Selector) -> impl Iterator<Item = IpNet> {
+        let nodes = self.objects.nodes.iter();
+        let selected = nodes.filter(|node| selector.selects(&node.labels));
+        let networks = selected.filter_map(|node| self.objects.node_networks.get(&node.name));
+        networks.flatten().copied()
     }
 
     /// Returns the group of the pods that the API server does not list. It is empty until the

@@ -39,6 +39,7 @@ fn objects(policies: &[(Kind, &str, Value)]) -> Objects {
     };
     Objects {
         pods: (1..).zip(&names).map(pod).collect(),
+        node_networks: [].into(),
         namespaces: ["x", "y"]
             .map(|name| (name.to_owned(), labels([("ns", name)])))
             .into(),

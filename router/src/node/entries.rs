@@ -3,7 +3,7 @@
 //! Cluster entries are the signed, last-writer-wins map of cluster-wide configuration. The API
 //! carries them in hexadecimal. A *tombstone* is the entry that a deletion leaves.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use weft_api::{ApiError, EntryState, ListedEntry, Response, parse_full_name};
 use weft_gossip::{AdminError, ClusterEntries, ClusterEntry, EntryError};

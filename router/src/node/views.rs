@@ -116,7 +116,7 @@ impl Node {
         }
         let snapshot = Snapshot::new(containers, context.others);
         let workloads = Workloads::new(&snapshot, &names, context.others, settings);
-        if !policies.matches_full_computation(&settings.kernel.bridge, &workloads) {
+        if !policies.matches_full_computation(&settings.kernel.bridge, network, &workloads) {
             return Some("policies");
         }
 

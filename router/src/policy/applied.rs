@@ -18,7 +18,7 @@ use weft_policy::{Kind, Object, Objects, Policies, is_namespace, namespace_of};
 
 use super::Workloads;
 use super::entries::{AppliedPolicy, PolicyHash};
-use super::nodes::{Nodes, add_plain_containers};
+use super::nodes::Nodes;
 use super::population::{Population, pod};
 
 /// The last readable version of each entry that is now unreadable, by ID. It is part of the saved
@@ -219,8 +219,7 @@ impl AppliedPolicies {
             return;
         }
         let mut objects = Objects::of_containers(population.identities.take_pods(), enforced);
-        objects.nodes = self.nodes.all(workloads);
-        add_plain_containers(&mut objects.policies, workloads);
+        self.nodes.add_to(&mut objects, workloads);
         let first = policies.endpoints.len();
         *policies = std::mem::take(policies).join(objects.resolve());
         population.addresses.fill(policies, first, None);

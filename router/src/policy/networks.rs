@@ -51,6 +51,18 @@ impl NetworkTracker {
         }
     }
 
+    /// Returns a tracker with the same inputs that has read all records afresh.
+    pub(super) fn rebuilt(&self, network: &Network) -> Self {
+        let others = network.mesh.records().map(|record| record.name);
+        let mut tracker = Self {
+            changed_peers: others.chain([network.mesh.name()]).collect(),
+            subnets: self.subnets.clone(),
+            ..Self::new(self.formerly_private.clone())
+        };
+        tracker.follow_hosts(network);
+        tracker
+    }
+
     pub(super) fn peers_changed(&mut self, changed: &BTreeSet<PeerName>) {
         self.changed_peers.extend(changed);
     }

@@ -7,9 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
-use serde_json::{Value, json};
 use weft_gossip::PeerName;
-use weft_policy::{Kind, Object, Pod};
+use weft_policy::{Object, Objects, Pod};
 
 use super::Workloads;
 use super::host_ports::HostPorts;
@@ -27,7 +26,7 @@ pub(super) struct Nodes {
 
 impl Nodes {
     pub(super) fn set_policies<'a>(&mut self, mut policies: impl Iterator<Item = &'a Object>) {
-        let is_needed = policies.any(has_nodes);
+        let is_needed = policies.any(Object::refers_to_nodes);
         if is_needed != self.is_needed {
             *self = Self {
                 is_needed,
@@ -66,40 +65,17 @@ impl Nodes {
         has_changed
     }
 
-    /// Returns all hosts. This one is first, so that it is named for an address that several have.
-    pub(super) fn all(&self, workloads: &Workloads<'_>) -> Vec<Pod> {
-        let own = self.own.clone().map(|mut own| {
+    /// Adds all hosts. This one is first, so that it is named for an address that several have.
+    pub(super) fn add_to(&self, objects: &mut Objects, workloads: &Workloads<'_>) {
+        if let Some(mut own) = self.own.clone() {
             let interfaces = workloads.others.host_addresses.iter();
             own.addresses.extend(interfaces.map(IpNet::addr));
-            own
-        });
-        own.into_iter()
-            .chain(self.others.values().cloned())
-            .collect()
-    }
-}
-
-/// Lets each rule for all hosts also match the containers outside Weft on this one. Policies see
-/// their ports after DNAT, so no longer at the host's address.
-pub(super) fn add_plain_containers(policies: &mut [Object], workloads: &Workloads<'_>) {
-    let networks = &workloads.others.plain_networks;
-    let is_all_hosts = |peer: &Value| peer["nodes"] == json!({});
-    let concerned = policies.iter_mut();
-    for policy in concerned.filter(|policy| !networks.is_empty() && has_nodes(policy)) {
-        for rule in policy.spec["egress"].as_array_mut().into_iter().flatten() {
-            if let Some(peers) = rule.get_mut("to").and_then(Value::as_array_mut)
-                && peers.iter().any(is_all_hosts)
-            {
-                peers.push(json!({"networks": networks}));
-            }
+            let networks = workloads.others.plain_networks.clone();
+            objects.node_networks.insert(own.name.clone(), networks);
+            objects.nodes.push(own);
         }
+        objects.nodes.extend(self.others.values().cloned());
     }
-}
-
-fn has_nodes(policy: &Object) -> bool {
-    let rules = policy.spec["egress"].as_array().into_iter().flatten();
-    let mut peers = rules.filter_map(|rule| rule["to"].as_array()).flatten();
-    policy.kind == Kind::ClusterNetworkPolicy && peers.any(|peer| peer.get("nodes").is_some())
 }
 
 fn ips(sockets: &[SocketAddr]) -> impl Iterator<Item = IpAddr> {

@@ -180,6 +180,7 @@ impl World {
         let objects = Objects {
             pods: self.pods().map(pod).collect(),
             nodes: Vec::new(),
+            node_networks: [].into(),
             namespaces: self
                 .namespaces
                 .iter()

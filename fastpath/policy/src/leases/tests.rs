@@ -49,6 +49,7 @@ impl Cluster {
                 object("", "one", &["172.31.7.1"]),
                 object("", "two", &["172.31.7.2", "192.0.2.2"]),
             ],
+            node_networks: [].into(),
             namespaces: [("shop".to_owned(), labels([("team", "shop")]))].into(),
             policies: vec![Object {
                 kind,

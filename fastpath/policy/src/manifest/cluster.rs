@@ -2,6 +2,9 @@
 //!
 //! See <https://network-policy-api.sigs.k8s.io/reference/spec/>.
 
+use std::collections::BTreeSet;
+
+use ipnet::IpNet;
 use serde_json::Value;
 
 use super::CLUSTER_KIND;
@@ -16,6 +19,10 @@ pub(super) const API_VERSIONS: [&str; 2] = [
     "policy.networking.k8s.io/v1beta1",
 ];
 const PRIORITY_LIMIT: u64 = 1000;
+/// The most rules of a direction, peers or protocols of a rule, and networks of a peer.
+const ITEM_LIMIT: usize = 25;
+/// The most characters in the name of a rule.
+const NAME_LIMIT: usize = 100;
 const SUBJECTS: [&str; 2] = ["namespaces", "pods"];
 
 /// Whether an object is a `ClusterNetworkPolicy`, or one with a mistake in its type.
@@ -44,10 +51,16 @@ pub(super) fn read(spec: &Field<'_>) -> Result<Value, Invalid> {
     check_peer(&spec.get("subject"), &SUBJECTS)?;
 
     let destinations = ["namespaces", "pods", "nodes", "networks", "domainNames"];
-    for rule in spec.get("ingress").items()? {
+    let ingress = items(&spec.get("ingress"))?;
+    let egress = items(&spec.get("egress"))?;
+    spec.ensure(
+        !ingress.is_empty() || !egress.is_empty(),
+        "needs at least one rule in ingress or egress",
+    )?;
+    for rule in ingress {
         check_rule(&rule, "from", &SUBJECTS)?;
     }
-    for rule in spec.get("egress").items()? {
+    for rule in egress {
         check_rule(&rule, "to", &destinations)?;
     }
     Ok(without_nulls("spec", spec.value))
@@ -56,24 +69,45 @@ pub(super) fn read(spec: &Field<'_>) -> Result<Value, Invalid> {
 /// Checks a rule whose peers are in the field `end`, and may be of these `kinds`.
 fn check_rule(rule: &Field<'_>, end: &str, kinds: &[&str]) -> Result<(), Invalid> {
     rule.has_only(&["name", "action", end, "protocols"])?;
-    rule.get("name").text()?;
+    let name = rule.get("name");
+    name.ensure(
+        name.text()?.chars().count() <= NAME_LIMIT,
+        format!("must have at most {NAME_LIMIT} characters"),
+    )?;
     let action = rule.get("action");
     action.ensure(
         ["Accept", "Deny", "Pass"].contains(&action.text()?),
         "must be Accept, Deny or Pass",
     )?;
-    for peer in some_items(&rule.get(end))? {
-        check_peer(&peer, kinds)?;
+    let peers = some_items(&rule.get(end))?;
+    for peer in &peers {
+        check_peer(peer, kinds)?;
     }
+    let is_pods = |peer: &Field<'_>| SUBJECTS.iter().any(|kind| peer.get(kind).is_set());
+    let has_only_pods = peers.iter().all(is_pods);
     let protocols = rule.get("protocols");
     if protocols.is_set() {
-        some_items(&protocols)?.iter().try_for_each(check_ports)?;
+        for entry in some_items(&protocols)? {
+            check_ports(&entry, has_only_pods)?;
+        }
     }
     Ok(())
 }
 
-fn some_items<'a>(list: &Field<'a>) -> Result<Vec<Field<'a>>, Invalid> {
+fn items<'a>(list: &Field<'a>) -> Result<Vec<Field<'a>>, Invalid> {
     let items = list.items()?;
+    let count = items.len();
+    list.ensure(
+        count <= ITEM_LIMIT,
+        format!(
+            "has {count} entries, and may have {ITEM_LIMIT}; move the rest to another rule or policy"
+        ),
+    )?;
+    Ok(items)
+}
+
+fn some_items<'a>(list: &Field<'a>) -> Result<Vec<Field<'a>>, Invalid> {
+    let items = items(list)?;
     list.ensure(!items.is_empty(), "needs at least one entry")?;
     Ok(items)
 }
@@ -109,17 +143,39 @@ fn check_peer(peer: &Field<'_>, kinds: &[&str]) -> Result<(), Invalid> {
                 format!("a host has only the label {HOST_LABEL}, which is its nickname"),
             )
         }
-        ("networks", list) => {
-            let networks = some_items(&list)?;
-            networks.iter().try_for_each(|one| network(one).map(drop))
-        }
+        ("networks", list) => check_networks(&list),
         (_, names) => Err(names.invalid("is not enforced; use networks")),
     }
 }
 
-fn check_ports(entry: &Field<'_>) -> Result<(), Invalid> {
+fn check_networks(list: &Field<'_>) -> Result<(), Invalid> {
+    let mut seen = BTreeSet::new();
+    for field in some_items(list)? {
+        let given = network(&field)?;
+        let (whole, address) = (given.trunc(), IpNet::from(given.addr()));
+        field.ensure(
+            given == whole,
+            format!(
+                "{given} has host bits; write {address} for that address, or {whole} for its whole \
+                 network"
+            ),
+        )?;
+        field.ensure(
+            seen.insert(given),
+            format!("{given} is listed twice; remove one"),
+        )?;
+    }
+    Ok(())
+}
+
+/// Checks an entry of `protocols`. Only pods have named ports.
+fn check_ports(entry: &Field<'_>, has_only_pods: bool) -> Result<(), Invalid> {
     let (kind, ports) = one_of(entry, &["tcp", "udp", "sctp", "destinationNamedPort"])?;
     if kind == "destinationNamedPort" {
+        ports.ensure(
+            has_only_pods,
+            "cannot be in a rule with nodes or networks, which have no named ports; give a number",
+        )?;
         return ports.ensure(
             label::is_port_name(ports.text()?),
             "must be a name of at most 15 lowercase letters, digits and '-'",
@@ -131,7 +187,11 @@ fn check_ports(entry: &Field<'_>) -> Result<(), Invalid> {
         (_, range) => {
             range.has_only(&["start", "end"])?;
             let start = number(&range.get("start"), 1)?;
-            number(&range.get("end"), start).map(drop)
+            let end = range.get("end");
+            end.ensure(
+                number(&end, 1)? > start,
+                format!("must be above the start; for one port, write number: {start}"),
+            )
         }
     }
 }

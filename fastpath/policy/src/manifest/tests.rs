@@ -267,6 +267,7 @@ fn fence() -> Value {
             {"key": "exempt", "operator": "DoesNotExist"},
         ]}}},
         "egress": [{
+            "name": "private",
             "action": "Deny",
             "to": [{"nodes": {}}, {"networks": ["192.168.1.0/24"]}],
             "protocols": [{"tcp": {"destinationPort": {"range": {"start": 1, "end": 99}}}}],
@@ -290,6 +291,9 @@ fn a_cluster_policy_has_no_namespace_and_is_exported_as_it_was_read() {
 fn each_mistake_in_a_cluster_policy_is_named_with_its_field() {
     let range = "/spec/egress/0/protocols/0/tcp/destinationPort/range/end";
     let peer = "/spec/egress/0/to/0";
+    let networks = "/spec/egress/0/to/1/networks";
+    let ports = "/spec/egress/0/protocols/0";
+    let rule = fence()["egress"][0].take();
     for (pointer, value, expected) in [
         ("/apiVersion", json!(API_VERSION), "change 'networking"),
         ("/kind", json!("ClusterPolicy"), "to ClusterNetworkPolicy"),
@@ -305,6 +309,16 @@ fn each_mistake_in_a_cluster_policy_is_named_with_its_field() {
         (peer, json!({"domainNames": ["a.b"]}), "not enforced"),
         (peer, json!({"nodes": {"matchLabels": {"a": "b"}}}), "only"),
         (range, json!(0), "range.end: must be"),
+        (range, json!(1), "write number: 1"),
+        (networks, json!(["10.0.0.5/24"]), "write 10.0.0.5/32 for"),
+        (networks, json!(["fd00::5/64"]), "or fd00::/64 for"),
+        (networks, json!(["::/0", "::/0"]), "listed twice"),
+        (networks, json!(vec!["::/0"; 26]), "may have 25"),
+        ("/spec/egress", json!([]), "at least one rule"),
+        ("/spec/egress", Value::Null, "at least one rule"),
+        ("/spec/egress", json!(vec![rule; 26]), "egress: has 26"),
+        ("/spec/egress/0/name", json!("a".repeat(101)), "at most 100"),
+        (ports, json!({"destinationNamedPort": "web"}), "no named"),
     ] {
         let mut document = cluster_policy(&fence());
         *document.pointer_mut(pointer).unwrap() = value;
@@ -331,5 +345,47 @@ fn the_labels_of_an_image_lead_no_container_out_of_a_cluster_policy() {
             port: Some((Protocol::Tcp, 22)),
         };
         assert_eq!(connection.evaluate(&resolved).is_err(), is_of_image);
+    }
+}
+
+#[test]
+fn a_rule_covers_the_published_ports_of_exactly_the_hosts_that_it_selects() {
+    use crate::container::HOST_LABEL;
+    use crate::{Connection, Objects, Pod, Protocol};
+
+    let host = |operator: &str| json!({"matchExpressions": [{"key": HOST_LABEL, "operator": operator, "values": ["vps"]}]});
+    for (selector, is_selected) in [
+        (json!({}), true),
+        (json!({"matchLabels": {}}), true),
+        (json!({"matchExpressions": []}), true),
+        (json!({"matchLabels": {HOST_LABEL: "vps"}}), true),
+        (json!({"matchLabels": {HOST_LABEL: "office"}}), false),
+        (host("In"), true),
+        (host("NotIn"), false),
+    ] {
+        let mut spec = fence();
+        spec["egress"][0]["to"] = json!([{"nodes": selector}]);
+        let policies = manifest_of(&[cluster_policy(&spec)], None).unwrap();
+        assert!(policies.policies[0].refers_to_nodes());
+
+        let client = [10, 32, 0, 1].into();
+        let pod = Pod::container("c".into(), None, [], &[].into(), [client].into());
+        let mut objects = Objects::of_containers(vec![pod], policies.policies);
+        objects.nodes = vec![
+            Pod::host("vps", [[192, 0, 2, 1].into()].into()),
+            Pod::host("office", [[192, 0, 2, 2].into()].into()),
+        ];
+        let bridges = ["172.17.0.0/16".parse().unwrap()].into();
+        objects.node_networks = [(objects.nodes[0].name.clone(), bridges)].into();
+        let resolved = objects.resolve();
+        for server in [[192, 0, 2, 1], [172, 17, 0, 2]] {
+            let connection = Connection {
+                client,
+                server: server.into(),
+                port: Some((Protocol::Tcp, 80)),
+            };
+            let is_denied = connection.evaluate(&resolved).is_err();
+            assert_eq!(is_denied, is_selected, "{selector} to {server:?}");
+        }
     }
 }

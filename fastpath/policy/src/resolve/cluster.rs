@@ -115,6 +115,22 @@ enum Numbers {
     Range { start: u16, end: u16 },
 }
 
+impl Object {
+    /// Whether a rule of this policy has the peer `nodes`, so that its resolution needs them.
+    pub fn refers_to_nodes(&self) -> bool {
+        if self.kind != Kind::ClusterNetworkPolicy {
+            return false;
+        }
+        let spec = ClusterPolicy::deserialize(&self.spec).unwrap_or_default();
+        let lists = [&spec.ingress, &spec.egress].map(Value::as_array);
+        let rules = lists.into_iter().flatten().flatten();
+        rules
+            .filter_map(|rule| ClusterRule::deserialize(rule).ok())
+            .flat_map(|rule| rule.from.into_iter().chain(rule.to))
+            .any(|peer| matches!(peer, ClusterPeer::Nodes(_)))
+    }
+}
+
 /// Resolves the `ClusterNetworkPolicy` objects, sorted by priority and then by name.
 pub(super) fn read_all(
     objects: &[Object],
@@ -302,6 +318,10 @@ fn cluster_rule(
 }
 
 fn cluster_peers(reader: &mut Reader<'_, '_>, list: &[ClusterPeer], action: Action) -> Peers {
+    let block = |net| Block {
+        net,
+        except: Vec::new(),
+    };
     let mut peers = Peers::default();
     for peer in list {
         match peer {
@@ -317,13 +337,10 @@ fn cluster_peers(reader: &mut Reader<'_, '_>, list: &[ClusterPeer], action: Acti
             }
             ClusterPeer::Nodes(nodes) => {
                 peers.groups.insert(reader.groups.nodes(nodes));
+                let networks = reader.groups.node_networks(nodes);
+                peers.blocks.extend(networks.map(block));
             }
-            ClusterPeer::Networks(nets) => {
-                peers.blocks.extend(nets.iter().map(|net| Block {
-                    net: *net,
-                    except: Vec::new(),
-                }));
-            }
+            ClusterPeer::Networks(nets) => peers.blocks.extend(nets.iter().copied().map(block)),
             ClusterPeer::DomainNames(_) => {} // not enforced, so they match nothing
         }
     }

@@ -335,7 +335,11 @@ fn rules_that_follow_remote_containers_equal_those_computed_from_nothing() {
         let local = &bench.node.local;
         let bridge = &local.settings.kernel.bridge;
         let policies = &local.policies;
-        let is_equal = policies.matches_full_computation(bridge, &local.workloads());
+        let is_equal = policies.matches_full_computation(
+            bridge,
+            &bench.node.peers.network,
+            &local.workloads(),
+        );
         assert!(is_equal, "step {step}");
         changes += usize::from(!before.has_same_tables(&policies.enforcement()));
     }

@@ -275,10 +275,10 @@ fn a_further_remote_backend_changes_only_set_elements_of_the_policies() {
         );
         let local = &bench.node.local;
         assert!(!before.has_same_tables(&local.policies.enforcement()));
-        assert!(
-            local
-                .policies
-                .matches_full_computation(&local.settings.kernel.bridge, &local.workloads())
-        );
+        assert!(local.policies.matches_full_computation(
+            &local.settings.kernel.bridge,
+            &bench.node.peers.network,
+            &local.workloads()
+        ));
     }
 }
