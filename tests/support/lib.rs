@@ -13,6 +13,7 @@ pub mod counters;
 pub mod disk;
 pub mod dns;
 pub mod docker;
+pub mod edge;
 pub mod flaky;
 mod founding;
 pub mod kernel;

@@ -10,11 +10,9 @@ use crate::{Fabric, Machine, deadline};
 
 const START_LIMIT: Duration = Duration::from_secs(60);
 
-/// Starts Docker with the cgroup `$cgroup`. Debian has Compose only as a separate program, hence
-/// the wrapper.
-const START_DOCKER: &str = r#"set -e
+/// Debian has Compose only as a separate program, hence the wrapper.
+const INSTALL_DOCKER: &str = r#"set -e
 rm -f /etc/docker/daemon.json
-dockerd --storage-driver vfs --cgroup-parent "$cgroup" &> /var/log/docker.log &
 docker=$(command -v docker)
 cat > /usr/local/bin/docker <<END
 #!/bin/sh
@@ -47,15 +45,28 @@ impl InstalledDocker {
             cgroup: format!("/{run}-{name}-docker"),
         };
         box_dir(&docker.home)?;
-        machine.shell(&format!("cgroup={}; {START_DOCKER}", docker.cgroup))?;
-        deadline::until("Docker answers", START_LIMIT, || {
-            machine.shell("docker version").map(Some)
-        })?;
+        machine.shell(INSTALL_DOCKER)?;
+        docker.start_daemon(machine)?;
         machine.shell(&format!(
             "tar -C {} -c . | docker import - busybox",
             docker.home.display()
         ))?;
         Ok(docker)
+    }
+
+    /// Starts the daemon, which must not be running.
+    ///
+    /// # Errors
+    /// When Docker does not answer in time.
+    pub fn start_daemon(&self, machine: &Machine) -> Result<()> {
+        machine.shell(&format!(
+            "dockerd --storage-driver vfs --cgroup-parent {} &>> /var/log/docker.log &",
+            self.cgroup
+        ))?;
+        deadline::until("Docker answers", START_LIMIT, || {
+            machine.shell("docker version").map(Some)
+        })
+        .map(drop)
     }
 }
 
