@@ -63,7 +63,7 @@ pub fn reply(zone: &Zone, scope: Scope<'_>, query: &[u8], transport: Transport) 
 
     let name = asked.qname().to_string().to_ascii_lowercase();
     let kind = asked.qtype();
-    let found = match zone.find_nearest(&name, scope) {
+    let found = match zone.find_tasks(&name, scope) {
         None if matches!(kind, Rtype::A | Rtype::AAAA) => zone.find_addresses(&name, scope),
         found => found,
     };

@@ -3,6 +3,7 @@
 pub(crate) mod former;
 pub(crate) mod machines;
 pub(crate) mod nearest;
+mod tasks;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
