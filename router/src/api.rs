@@ -91,6 +91,7 @@ impl Call {
             | Request::DockerAttachments
             | Request::Register { .. }
             | Request::SetNames { .. }
+            | Request::SetListing { .. }
             | Request::Batch { .. } => Some(Group::Starts),
             Request::Detach { .. } | Request::CniDel(_) | Request::IpamRelease { .. } => {
                 Some(Group::Stops)

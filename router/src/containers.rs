@@ -24,6 +24,7 @@ pub(crate) mod index;
 pub mod io;
 mod leases;
 mod links;
+pub mod listings;
 pub mod machine_names;
 pub mod mtu;
 pub(crate) mod names;
@@ -118,6 +119,8 @@ pub(crate) struct Containers {
     connecting: BTreeMap<CallId, (LinkKey, Response)>,
     clock: WallClock,
     budget: budget::Budget,
+    /// The attachments whose listings the record has.
+    listed: BTreeSet<MacAddr>,
     duplicates: Duplicates,
     /// The host veths of the containers whose ports stay closed until their identity and their
     /// policies are known (`policy/permits.rs`).
@@ -187,6 +190,7 @@ impl Containers {
                 read_at: now,
             },
             budget: budget::Budget::default(),
+            listed: BTreeSet::new(),
             duplicates: Duplicates::default(),
             closed: BTreeSet::new(),
             losing: BTreeMap::new(),

@@ -50,6 +50,7 @@ use crate::api::io::socket::SocketFile;
 use crate::config::{Config, InterfaceName, KernelConfig};
 use crate::containers::io::detached::Detached;
 use crate::containers::io::snooper::Snooper;
+use crate::discovery::io::DiscoverySocket;
 use crate::io::{capabilities, clock, forbid_core_dumps, or_never, signals, trim_heap};
 use crate::node::{Node, Output};
 use crate::peers::datapath::Size;
@@ -90,8 +91,8 @@ const EVENTS: usize = 1024;
 /// and other sources.
 const BATCH_TIME: Duration = Duration::from_millis(10);
 
-/// The timeout for each of two shutdown steps: flushing gossip messages and finishing API
-/// responses.
+/// The timeout for each of three shutdown steps: finishing the discovery socket's responses,
+/// flushing gossip messages and finishing API responses.
 const END_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// How often the heap is trimmed, and the peers' records are considered for a write to disk.
@@ -218,6 +219,8 @@ struct Daemon {
     /// The DNS server for container names; `None` with `--no-dns`.
     name_server: Option<NameServer>,
     _dns_socket: Option<SocketFile>,
+    /// `None` if its path cannot be used.
+    discovery: Option<DiscoverySocket>,
     /// Ticks every [`HOUSEKEEPING_INTERVAL`].
     housekeeping: Interval,
     /// The container MTU that the data plane has.
@@ -314,6 +317,7 @@ impl Daemon {
             snooper: Snooper::default(),
             name_server,
             _dns_socket,
+            discovery: settings::discovery_socket(&config),
             housekeeping,
             calls,
             signals,
@@ -358,6 +362,8 @@ impl Daemon {
             }
 
             let name_server = or_never(self.name_server.as_mut().map(NameServer::next_event));
+            let discovery = self.discovery.as_mut();
+            let subscription = or_never(discovery.map(DiscoverySocket::next_subscription));
             // `select!` polls its branches in random order, so no event source can starve the
             // others.
             tokio::select! {
@@ -399,6 +405,10 @@ impl Daemon {
                 groups = self.snooper.changed() => self.node.handle_groups(groups, clock::now()),
                 event = name_server => {
                     self.handle_name_server(event.ok_or_else(|| died("the DNS server"))?);
+                }
+                is_subscribed = subscription => {
+                    let is_subscribed = is_subscribed.ok_or_else(|| died("the discovery socket"))?;
+                    self.node.subscribe_discovery(is_subscribed);
                 }
                 Some(_) = self.servers.join_next() => {
                     return Err(died("a server of the API or the metrics"));
@@ -531,8 +541,12 @@ impl Daemon {
             mut servers,
             callers,
             transport,
+            discovery,
             ..
         } = self;
+        if let Some(discovery) = discovery {
+            let _ = tokio::time::timeout(END_TIMEOUT, discovery.stop()).await;
+        }
         // After `weft reset`, the last messages notify the peers that this router has left.
         let _ = tokio::time::timeout(END_TIMEOUT, transport.flush()).await;
         // The servers end once their queue is closed, and the waiting clients get an error.
@@ -638,6 +652,11 @@ impl Daemon {
                 Output::Stop => self.must_stop = true,
                 Output::Leave(call) => self.begin_leaving(call),
             }
+        }
+        if let Some(discovery) = &self.discovery
+            && let Some(update) = self.node.poll_discovery(clock::now())
+        {
+            discovery.send(update);
         }
     }
 

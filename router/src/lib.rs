@@ -8,6 +8,7 @@
 //! |---|---|
 //! | [`daemon`] | the event loop, which connects [`node`] to sockets, files and threads |
 //! | [`node`] | the sans-IO control plane, which passes events and changes between the features |
+//! | `discovery` | the socket that shows the containers of all hosts in Docker's API |
 //! | [`store`] | the state file |
 //! | [`status`] | `weft status`, `weft doctor` and metrics |
 //! | [`entries`] | the names, the log and the conflicts of cluster entries |
@@ -39,6 +40,7 @@ pub mod api;
 pub mod config;
 pub mod containers;
 pub mod daemon;
+mod discovery;
 pub mod entries;
 pub mod io;
 pub mod node;

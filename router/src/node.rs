@@ -27,6 +27,7 @@
 mod calls;
 mod config;
 mod directory;
+mod discovery;
 mod entries;
 mod local;
 mod name_server;
@@ -421,10 +422,15 @@ impl Node {
     /// Executes each sequence up to its first failure. Names need not wait until the kernel has
     /// the networks before them, because the reconciler opens a port only behind its rules.
     fn execute_batch(&mut self, call: &Call, sequences: &[Vec<Request>], now: Instant) -> Attempt {
-        let fits = |one| matches!(one, &Request::Register { .. } | &Request::SetNames { .. });
+        let fits = |request: &Request| {
+            matches!(
+                request,
+                Request::Register { .. } | Request::SetNames { .. } | Request::SetListing { .. }
+            )
+        };
         if !sequences.iter().flatten().all(fits) {
-            let text =
-                "a batch may hold only `register` and `set_names`: send other requests alone";
+            let text = "a batch may hold only `register`, `set_names` and `set_listing`: send \
+                        other requests alone";
             return Err(ApiError::usage(text).into());
         }
         let mut errors = Vec::new();
@@ -762,6 +768,10 @@ impl Node {
         self.take_peer_outputs();
         self.held
             .peers_changed(&changed, &self.peers.network, &self.local.policies, now);
+        for peer in &changed {
+            let network = &self.peers.network;
+            self.local.discovery.host_changed(*peer, network, now);
+        }
         self.local
             .update_names(changed, &self.peers.network, &mut self.outputs);
         self.local
@@ -1039,6 +1049,7 @@ impl Node {
             self.local.denials.poll_timeout(),
             self.local.vips.poll_timeout(),
             self.local.routes.poll_timeout(),
+            self.local.discovery.poll_timeout(),
             self.reporter.poll_timeout(&self.peers.network.mesh),
         ];
         deadlines.into_iter().flatten().min()

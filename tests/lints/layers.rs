@@ -11,8 +11,8 @@ use regex::Regex;
 const LAYERS: [(&str, &str); 2] = [
     (
         "router/src",
-        "io config api reconcile peers containers policy vip routes entries status store node \
-         daemon",
+        "io config api reconcile peers containers policy vip routes entries status store discovery \
+         node daemon",
     ),
     (
         "fastpath/src",

@@ -31,6 +31,10 @@ struct Check {
 }
 
 impl State {
+    pub(crate) fn has_check(&self) -> bool {
+        self.health.is_some()
+    }
+
     pub(crate) fn health(&self) -> Health {
         let check = self.health.as_ref().map(|check| check.status.as_str());
         match (self.status.as_str(), check) {

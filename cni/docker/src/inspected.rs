@@ -6,7 +6,8 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use weft_api::{
-    Attachment, DockerHeartbeat, Health, Registration, Request, RuntimeNames, best_name_first,
+    Attachment, DockerHeartbeat, Health, Listing, Registration, Request, RuntimeNames,
+    best_name_first,
 };
 
 use crate::dns::Resolver;
@@ -27,6 +28,8 @@ pub(crate) struct Inspected {
     registered: BTreeMap<String, Registration>,
     /// The `netns` of the attachments whose labels this process has sent.
     labelled: BTreeSet<String>,
+    /// The listings that this process has sent, by the `netns` of the attachment.
+    listings: BTreeMap<String, Listing>,
 }
 
 /// A container's connection to a Weft network.
@@ -77,6 +80,7 @@ impl Inspected {
             endpoints: Vec::new(),
             registered: BTreeMap::new(),
             labelled: BTreeSet::new(),
+            listings: BTreeMap::new(),
         }
     }
 
@@ -93,6 +97,7 @@ impl Inspected {
     pub(crate) fn forget_router(&mut self) {
         self.registered.clear();
         self.labelled.clear();
+        self.listings.clear();
     }
 
     /// Pairs the container's connections with the router's attachments, given by their `netns`.
@@ -142,6 +147,7 @@ impl Inspected {
         let is_kept = |netns: &String| attachments.contains_key(netns.as_str());
         self.registered.retain(|netns, _| is_kept(netns));
         self.labelled.retain(is_kept);
+        self.listings.retain(|netns, _| is_kept(netns));
     }
 
     /// Returns the requests that the router needs, in order. The registrations of all endpoints go
@@ -158,7 +164,8 @@ impl Inspected {
         let all = self.endpoints.iter();
         let registrations = all.clone().filter_map(|one| self.register(one, health));
         registrations
-            .chain(all.filter_map(|one| self.set_names(one)))
+            .chain(all.clone().filter_map(|one| self.set_names(one)))
+            .chain(all.filter_map(|endpoint| self.set_listing(endpoint)))
             .collect()
     }
 
@@ -193,6 +200,15 @@ impl Inspected {
         })
     }
 
+    fn set_listing(&self, endpoint: &Endpoint) -> Option<Request> {
+        let known = &endpoint.attachment;
+        let listing = self.container.listing(&known.netns)?;
+        (self.listings.get(&known.netns) != Some(&listing)).then(|| Request::SetListing {
+            id: known.id.clone(),
+            listing: Box::new(listing),
+        })
+    }
+
     /// Notes that the router has accepted one of [`Self::requests`].
     pub(crate) fn handle_accepted(&mut self, request: &Request) {
         for Endpoint { attachment, .. } in &mut self.endpoints {
@@ -213,6 +229,11 @@ impl Inspected {
                     "registered container names and labels"
                 );
                 self.labelled.insert(attachment.netns.clone());
+            } else if let Request::SetListing { id, listing } = request
+                && *id == attachment.id
+            {
+                let netns = attachment.netns.clone();
+                self.listings.insert(netns, Listing::clone(listing));
             }
         }
     }

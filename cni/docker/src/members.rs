@@ -4,6 +4,7 @@
 //! scope of its DNS names and policies, which comes from its Compose project.
 
 mod image;
+mod listing;
 mod options;
 
 use std::cmp::Reverse;
@@ -92,6 +93,9 @@ pub(crate) struct Container {
     id: String,
     #[serde(rename = "Name")]
     name: String,
+    /// In the format of RFC 3339.
+    #[serde(rename = "Created", default)]
+    created: String,
     #[serde(rename = "NetworkSettings")]
     settings: Settings,
     #[serde(rename = "Config", default)]
@@ -134,6 +138,9 @@ struct Config {
     hostname: String,
     #[serde(rename = "Domainname", default)]
     domain: String,
+    /// The ports of `EXPOSE`, `--expose` and `--publish`, as `PORT/PROTOCOL`.
+    #[serde(rename = "ExposedPorts")]
+    exposed: Option<BTreeMap<String, IgnoredAny>>,
     #[serde(flatten)]
     stop: Stop,
 }

@@ -52,6 +52,7 @@ mod entries;
 mod error;
 mod http;
 mod lan;
+mod listing;
 mod membership;
 mod names;
 pub mod netns;
@@ -83,6 +84,7 @@ pub use lan::{
     Egress, FixedAddress, IdleBackend, PodAddresses, PodEgress, Published, Route, ServiceAddress,
     Vips,
 };
+pub use listing::{DISCOVER_LABEL, Listing, discovery_socket};
 pub use membership::{
     Founded, IssuedToken, JoinedHost, ListedToken, RemovedPeer, Role, Sensitive, TokenState,
 };

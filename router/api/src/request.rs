@@ -13,7 +13,8 @@ use weft_policy::ContainerLabels;
 
 use crate::{
     ApiError, Attachment, CniAdd, CniLease, CniName, Descriptors, DockerAttach, DockerHeartbeat,
-    Namespace, PodAddresses, PolicyUpdate, Problem, Registration, Sensitive, ServiceAddress,
+    Listing, Namespace, PodAddresses, PolicyUpdate, Problem, Registration, Sensitive,
+    ServiceAddress,
 };
 
 /// Longest timeout of any request, in milliseconds: one hour.
@@ -179,8 +180,15 @@ pub enum Request {
         /// The complete new registration.
         registration: Registration,
     },
-    /// Execute many `Register` and `SetNames` requests as one change of the host. Answered with
-    /// `Response::Batch` once that is on disk.
+    /// Have the discovery sockets of all hosts list an attachment. Answered with `Response::Done`.
+    SetListing {
+        /// The id of the attachment.
+        id: String,
+        /// What they say about it.
+        listing: Box<Listing>,
+    },
+    /// Execute many `Register`, `SetNames` and `SetListing` requests as one change of the host.
+    /// Answered with `Response::Batch` once that is on disk.
     Batch {
         /// The requests of each container, in order. A failure skips the rest of its sequence.
         sequences: Vec<Vec<Self>>,

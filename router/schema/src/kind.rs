@@ -44,4 +44,5 @@ pub enum Kind {
     Forwarder = 52,
     PortInquiry = 53,
     HostEgressUsers = 54,
+    Listing = 60,
 }

@@ -9,6 +9,7 @@
 
 #![expect(missing_docs, reason = "the working types document the fields")]
 
+pub mod discovery;
 pub mod ipam;
 mod kind;
 pub mod record;

@@ -167,6 +167,8 @@ pub struct Attachment {
     pub registration: Option<crate::record::Registration>,
     #[prost(string, repeated, tag = "25")]
     pub image_labels: Vec<String>,
+    #[prost(message, optional, tag = "30")]
+    pub listing: Option<crate::discovery::Listing>,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]

@@ -20,6 +20,7 @@ use weft_fastpath::nat::PublishedPort;
 use weft_fastpath::{AttachedLink, ContainerPort, MacAddr, PortId};
 use weft_ipam::arbiter::{Lease, Lessee, Timestamp};
 
+use super::listings::Discoverable;
 use super::names::{self, Names};
 use crate::config::Settings;
 
@@ -95,6 +96,8 @@ pub struct Attachment {
     pub labels: ContainerLabels,
     /// The keys of the labels that come from the container's image.
     pub image_labels: BTreeSet<String>,
+    /// What the discovery socket says about the container, if that has opted in.
+    pub listing: Option<Discoverable>,
     /// The container's aliases, health and networks.
     pub registration: Registration,
     /// When the names and labels were last set; `None` if they were lost with the state.

@@ -204,5 +204,5 @@ pub(crate) fn unpublished<'a>(
         );
         Problem::error(Code::LabelsTooLarge, name, message, remedy)
     });
-    left_out.chain(overfull)
+    left_out.chain(containers.unlisted()).chain(overfull)
 }

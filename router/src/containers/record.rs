@@ -1,5 +1,5 @@
-//! Publishes the names, ids, labels and registrations of the local containers in our record. Only
-//! the entries of a container that has changed are encoded again.
+//! Publishes the names, ids, labels, registrations and listings of the local containers in our
+//! record. Only the entries of a container that has changed are encoded again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,6 +11,7 @@ use weft_gossip::{Mesh, RecordEntries};
 use super::Containers;
 use super::attachments::Attachment;
 use super::entries::{Container, Naming, Registered};
+use super::listings::Discoverable;
 use super::names::size;
 
 /// The most host ports that a record lists, which take up to 100 kB. A host with more lists none.
@@ -31,6 +32,7 @@ pub(super) struct Source {
     attachment: Arc<Attachment>,
     lists_ports: bool,
     cannot_serve: bool,
+    is_listed: bool,
 }
 
 impl Source {
@@ -41,6 +43,10 @@ impl Source {
     fn registered(&self) -> Option<Registered> {
         Registered::of(&self.attachment.registration, self.cannot_serve)
     }
+
+    fn listing(&self) -> Option<Discoverable> {
+        self.attachment.listing.clone().filter(|_| self.is_listed)
+    }
 }
 
 impl Containers {
@@ -48,6 +54,7 @@ impl Containers {
     pub(crate) fn publish(&mut self, mesh: &mut Mesh, now: Instant) {
         self.budget
             .allot(self.attachments.values().map(Arc::as_ref));
+        self.allot_listings();
         let sources = self.sources();
         let before = std::mem::replace(&mut self.in_record, sources);
         let after = &self.in_record;
@@ -62,6 +69,10 @@ impl Containers {
             .clone()
             .map(|(mac, one)| (mac, one.map(Source::described)));
         mesh.set_each(described, now);
+        let listings = changed
+            .clone()
+            .map(|(mac, source)| (mac, source.and_then(Source::listing)));
+        mesh.set_each(listings, now);
         let registered = changed.map(|(mac, one)| (mac, one.and_then(Source::registered)));
         mesh.set_each(registered, now);
         // While names are missing, the peers must keep our earlier records, which may have them.
@@ -75,8 +86,11 @@ impl Containers {
         let registered = sources
             .iter()
             .filter_map(|(mac, one)| Some((*mac, one.registered()?)));
+        let listings = sources
+            .iter()
+            .filter_map(|(mac, source)| Some((*mac, source.listing()?)));
         let mut record = record.clone();
-        !record.set_all(described) && !record.set_all(registered)
+        !record.set_all(described) && !record.set_all(registered) && !record.set_all(listings)
     }
 
     fn sources(&self) -> Sources {
@@ -86,6 +100,7 @@ impl Containers {
             attachment: Arc::clone(attachment),
             lists_ports: ports <= LISTED_PORTS,
             cannot_serve: !self.can_serve(attachment),
+            is_listed: self.listed.contains(&attachment.mac),
         };
         fitting
             .into_iter()

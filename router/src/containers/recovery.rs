@@ -173,6 +173,7 @@ impl<'a> Former<'a> {
             attachment.registration = names::usable(registration);
         }
         attachment.image_labels = self.image_labels;
+        attachment.listing = self.record.get(&self.mac).readable();
         attachment.names = self.names;
         attachment.named_at = Some(self.naming.at);
     }

@@ -11,6 +11,7 @@ use weft_fastpath::{ContainerLink, ContainerRoute, MacAddr};
 
 use super::arguments::{gateway, optional, route, unicast_mac, with_length_of};
 use super::attachments::{Attachment, LinkKey, Pod};
+use super::listings::Discoverable;
 use super::names::{self, Names};
 use super::{HostState, NAME_SERVER, join, published};
 use crate::config::Settings;
@@ -55,6 +56,7 @@ impl AttachRequest {
             addresses: addresses(&attach.addresses, settings)?,
             names: names::checked(&attach.names)?,
             labels: weft_api::selectable_labels(&attach.labels),
+            listing: weft_api::Listing::of(&attach.labels).map(Discoverable),
             default_route: attach.default_route,
             spoof_check: !attach.no_spoof_check,
             ..Attachment::default()
@@ -187,6 +189,7 @@ impl AttachRequest {
         }
         if again.labels.is_empty() {
             again.labels.clone_from(&known.labels);
+            again.listing.clone_from(&known.listing);
         }
         if again.pod.is_none() {
             again.pod.clone_from(&known.pod);

@@ -16,6 +16,7 @@ use weft_sleeve::suite::{Suite, Suites};
 
 use crate::api::io::socket::{SocketFile, bind_private};
 use crate::config::{Capture, Cipher, Config, ConfigError, KernelConfig};
+use crate::discovery::io::DiscoverySocket;
 use crate::io::clock;
 use crate::node::NodeConfig;
 use crate::peers::datapath::{DatapathConfig, Plaintext};
@@ -71,6 +72,19 @@ pub(super) fn name_server(
     zone.add_former(names::decode(&store.names(), state));
     let server = NameServer::spawn(bridge, plugin, zone, config.dns_pending_limit.into())?;
     Ok(Some((server, file)))
+}
+
+/// Starts the discovery socket. A router that cannot does its other work all the same.
+pub(super) fn discovery_socket(config: &Config) -> Option<DiscoverySocket> {
+    DiscoverySocket::spawn(&weft_api::discovery_socket(&config.socket))
+        .inspect_err(|error| {
+            tracing::warn!(
+                %error,
+                "this host has no discovery socket; free its path, mount only its directory into \
+                 containers, and restart the router"
+            );
+        })
+        .ok()
 }
 
 /// Returns the ports that this router listens on.

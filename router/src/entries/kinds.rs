@@ -11,6 +11,7 @@ use weft_ipam::ring::Segment;
 use weft_schema::Kind;
 
 use crate::containers::entries::{Container, Registered, Reservation};
+use crate::containers::listings::Discoverable;
 use crate::containers::machine_names::MachineName;
 use crate::containers::mtu::ContainerMtu;
 use crate::peers::datapath::Offer;
@@ -44,6 +45,7 @@ pub fn reencode(entry: RawEntry<'_>) -> Option<Result<Vec<u8>, Unreadable>> {
         Kind::MulticastGroups => entry.reencode::<MulticastGroups>(),
         Kind::MachineName => entry.reencode::<MachineName>(),
         Kind::Container => entry.reencode::<Container>(),
+        Kind::Listing => entry.reencode::<Discoverable>(),
         Kind::LinkQuality => entry.reencode::<LinkQuality>(),
         Kind::LinkRates => entry.reencode::<LinkRates>(),
         Kind::RelayedPeer => entry.reencode::<RelayedPeer>(),

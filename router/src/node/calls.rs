@@ -126,6 +126,10 @@ impl Calls<'_> {
                 image_labels,
             } => self.set_names(id, names, labels, image_labels),
             Request::Register { id, registration } => self.register(id, registration),
+            Request::SetListing { id, listing } => {
+                self.local.containers.set_listing(id, listing)?;
+                Ok(Success::Saved(done()))
+            }
             Request::DockerHost => {
                 let has_dns = self.overview().answers_names();
                 Ok(Now(self.local.containers.docker_host(has_dns)))

@@ -26,6 +26,7 @@ use crate::containers::neighbours::Neighbours;
 use crate::containers::reservations::Reservations;
 use crate::containers::snapshot::{Change, Snapshot};
 use crate::containers::{AttachRequest, Containers, HostState};
+use crate::discovery::Feed;
 use crate::peers::Peers;
 use crate::peers::addresses::Addresses;
 use crate::peers::network::{ClusterChanges, Network};
@@ -55,6 +56,8 @@ pub(super) struct LocalHost {
     pub(super) docker: DockerPlugin,
     /// What it is told of the members of networks.
     pub(super) members: MemberFeed,
+    /// What the discovery socket is told of the containers of all hosts.
+    pub(super) discovery: Feed,
     /// The static IPs of pods.
     pub(super) reservations: Reservations,
     /// The names of all containers, for the DNS server.
@@ -103,6 +106,7 @@ impl LocalHost {
             snapshot: Snapshot::default(),
             docker: DockerPlugin::new(now),
             members: MemberFeed::new(seed),
+            discovery: Feed::new(now),
             vips: VipController::new(shared(), state.vips, mesh),
             reservations: Reservations::new(settings.range, mesh, addresses, now),
             containers: Containers::new(

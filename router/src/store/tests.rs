@@ -131,6 +131,7 @@ fn attachment() -> Attachment {
         names: ["web.shop".into()].into(),
         labels: [("tier".into(), "front".into())].into(),
         image_labels: [].into(),
+        listing: None,
         registration: weft_api::Registration::default(),
         named_at: Some(Timestamp(1_800_000_000_001)),
         default_route: true,

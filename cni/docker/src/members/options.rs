@@ -43,6 +43,7 @@ impl Container {
         let found = [
             self.link(connection, neighbours),
             self.ignored_project(),
+            self.ignored_opt_in(),
             self.closed_ports(neighbours),
             link_local_address(connection),
             driver_option(connection),

@@ -108,7 +108,8 @@ fn an_unknown_field_anywhere_in_a_request_is_refused_unless_it_is_only_displayed
             .into_iter()
             .filter(|(_, value)| value.is_object())
         {
-            let is_map = ["/labels", "/fixed", "/ports", "/namespaces"].contains(&pointer.as_str());
+            let is_map = ["/labels", "/fixed", "/ports", "/namespaces"].contains(&pointer.as_str())
+                || pointer == "/listing/labels";
             if is_map {
                 continue;
             }
