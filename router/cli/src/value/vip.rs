@@ -105,10 +105,11 @@ impl FromStr for FullName {
     type Err = ConfigError;
 
     fn from_str(text: &str) -> Result<Self, ConfigError> {
+        let text = text.strip_suffix('.').unwrap_or(text).to_ascii_lowercase();
         let name = text
             .strip_suffix(DNS_DOMAIN)
             .and_then(|name| name.strip_suffix('.'))
-            .unwrap_or(text);
+            .unwrap_or(&text);
         let malformed = || {
             ConfigError(
                 "expected a container name, such as web, or web.shop in a namespace".to_owned(),
@@ -181,11 +182,23 @@ mod tests {
 
     #[test]
     fn container_names_are_normalised_as_in_dns() {
-        assert_eq!(
-            "Web.shop.weft.internal:80".parse::<NamedPort>().unwrap(),
-            NamedPort("web.shop".to_owned(), 80, None)
-        );
-        for wrong in ["web", "web:0", "10.32.0.5:80", "web:53/udp", ":80"] {
+        for text in [
+            "Web.shop.weft.internal:80",
+            "web.shop.Weft.internal.:80",
+            "web.shop.:80",
+        ] {
+            let expected = NamedPort("web.shop".to_owned(), 80, None);
+            assert_eq!(text.parse::<NamedPort>().unwrap(), expected);
+        }
+        for wrong in [
+            "web..:80",
+            ".:80",
+            "web",
+            "web:0",
+            "10.32.0.5:80",
+            "web:53/udp",
+            ":80",
+        ] {
             assert!(wrong.parse::<NamedPort>().is_err(), "{wrong}");
         }
     }
