@@ -80,6 +80,7 @@ fn hide_uncommon(arg: Arg) -> Arg {
         "site",
         "gateway",
         "force",
+        "no_dial",
     ];
     let is_common = common.contains(&arg.get_id().as_str());
     arg.hide(!is_common)
@@ -104,6 +105,10 @@ pub(super) enum Command {
         /// it
         #[arg(value_name = "TOKEN")]
         token: String,
+        /// Dial no address of the token, and let a host behind NAT dial this one with 'weft peer
+        /// add'
+        #[arg(long, conflicts_with = "peers")]
+        no_dial: bool,
         #[command(flatten)]
         flags: Box<Setup>,
     },

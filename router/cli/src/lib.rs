@@ -308,8 +308,13 @@ fn dispatch(
     let config = args.config.as_deref();
     match args.command {
         Command::Init(flags) => setup::run(&mut context, config, None, &arguments, &flags),
-        Command::Join { token, flags } => {
-            setup::run(&mut context, config, Some(&token), &arguments, &flags)
+        Command::Join {
+            token,
+            no_dial,
+            flags,
+        } => {
+            let join = setup::Join { token, no_dial };
+            setup::run(&mut context, config, Some(&join), &arguments, &flags)
         }
         Command::Token { command, new } => setup::token(&mut context, command, &new),
         Command::Uninstall { consent, router } => {

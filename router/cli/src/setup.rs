@@ -31,7 +31,7 @@ use std::ffi::OsString;
 use std::path::Path;
 
 use anyhow::{Context as _, anyhow, ensure};
-use weft_api::{Command, Finding, Problem, Remedy, Request};
+use weft_api::{Code, Command, Finding, Problem, Remedy, Request};
 use weft_router::config::ConfigError;
 use weft_router::daemon;
 use weft_router::store::io::{self as store, Condition};
@@ -41,7 +41,7 @@ use super::{
     args::{RouterFlags, Setup},
     error::CliError,
     exit_code::ExitCode,
-    launch::{FORCED_RANGE, NONE},
+    launch::{FORCED_RANGE, NONE, host_name},
     peer,
 };
 use cluster::Answer;
@@ -75,12 +75,24 @@ const HOW_TO_JOIN: [&str; 4] = [
     "  ssh THIS-HOST weft token | weft join -",
 ];
 /// What follows on a gateway.
-const HOW_TO_ADD_A_SITE: [&str; 4] = [
+const HOW_TO_ADD_A_SITE: [&str; 9] = [
     "",
     "To add another site, run on its gateway:",
     "",
     "  ssh THIS-HOST weft token | weft join - --site NAME --gateway quic://THIS-HOST",
+    "",
+    "If only this host can dial, as from behind NAT, run here instead:",
+    "",
+    "  weft token | ssh THAT-HOST weft join - --site NAME --gateway --no-dial",
+    "  weft peer add quic://THAT-HOST",
 ];
+
+/// The arguments that `weft join` has beyond those of `weft init`.
+pub(super) struct Join {
+    pub(super) token: String,
+    /// Whether the host waits to be dialled.
+    pub(super) no_dial: bool,
+}
 
 /// Says how to start the router of this host. It never suggests a bare `weft launch`, which may
 /// lack settings.
@@ -151,17 +163,17 @@ pub(super) fn check_service_can_read(config: Option<&Path>) -> Result<(), Config
     Ok(())
 }
 
-/// Runs `weft init`, or `weft join` if there is a token. `arguments` is the whole command line.
+/// Runs `weft init`, or with `join` `weft join`. `arguments` is the whole command line.
 pub(super) fn run(
     context: &mut Context<'_>,
     config: Option<&Path>,
-    token: Option<&str>,
+    join: Option<&Join>,
     arguments: &[OsString],
     flags: &Setup,
 ) -> Result<ExitCode, CliError> {
     let router = &flags.launch.router;
-    let token = token
-        .map(|token| JoinToken::read(token, context.output))
+    let token = join
+        .map(|join| JoinToken::read(&join.token, context.output))
         .transpose()?;
     let (mut host, mut installed) = Host::lock(config)?;
     if host.setting("cluster-id").is_none() {
@@ -181,7 +193,14 @@ pub(super) fn run(
     let given = Settings::given(arguments)?;
     let brings_keys = token.is_some() || given.get("secret-file").is_some();
     let history = history(context, &host, &router.state_dir, brings_keys)?;
-    let plan = Plan::new(&host, &history, token.as_ref(), given)?;
+    let mut plan = Plan::new(&host, &history, token.as_ref(), given)?;
+    // A router whose hostname is no nickname refuses to start, and says so.
+    if let Ok(nickname) = host_name() {
+        plan.save_nickname(&host, nickname.as_str());
+    }
+    if join.is_some_and(|join| join.no_dial) {
+        plan.wait_for_dial();
+    }
     let had_bridge = nix::net::if_::if_nametoindex(router.bridge.as_str()).is_ok();
     // A config file may have been provisioned. A bridge or installed files show that Weft has run.
     let is_untouched = plan.is_first || (plan.is_new && installed.is_empty());
@@ -229,8 +248,10 @@ pub(super) fn run(
     let mut changes = rollout.describe(host, &plan, &installed);
     installed.commit()?;
 
+    let awaits_dial = matches!(answer, Answer::AwaitsDial(_));
     let (mut lines, pending) = match answer {
         Answer::Member(lines) => (lines, None),
+        Answer::AwaitsDial(line) => (vec![line], None),
         Answer::Pending(error) => (Vec::new(), Some(error)),
     };
     if plan.offer == Offer::Earlier {
@@ -283,7 +304,7 @@ pub(super) fn run(
             lines.extend(HOW_TO_ADD_A_SITE.map(str::to_owned));
         }
     }
-    print(context, is_changed, &lines)?;
+    print(context, is_changed, awaits_dial, &lines)?;
 
     docker.context("the router runs, but Docker is not set up; fix this and repeat the command")?;
     podman.context("the router runs, but Podman is not set up; fix this and repeat the command")?;
@@ -320,9 +341,17 @@ fn enter_cluster(
 
 /// Prints the result, and then the errors of the status. In JSON, the cluster ID is null while the
 /// host waits for its first peers.
-fn print(context: &mut Context<'_>, is_changed: bool, messages: &[String]) -> Result<(), CliError> {
-    let mut status = cluster::settled_status(context, is_changed)?;
-    status.problems.retain(Problem::is_error);
+fn print(
+    context: &mut Context<'_>,
+    is_changed: bool,
+    awaits_dial: bool,
+    messages: &[String],
+) -> Result<(), CliError> {
+    // The ring comes with the first peer.
+    let is_shown =
+        |problem: &Problem| problem.is_error() && !(awaits_dial && problem.code == Code::NoRing);
+    let mut status = cluster::settled_status(context, is_changed, is_shown)?;
+    status.problems.retain(is_shown);
     if context.json {
         return context.output.json(&serde_json::json!({
             "changed": is_changed,

@@ -35,6 +35,8 @@ pub(super) enum Answer {
     Member(Vec<String>),
     /// The router will become a member without another command on this host.
     Pending(ApiError),
+    /// The router waits to be dialled, as the user has asked. Holds the line that says how.
+    AwaitsDial(String),
 }
 
 /// Polls the status until it satisfies `is_done` or the time is over, and returns the last one.
@@ -55,12 +57,16 @@ pub(super) fn wait(
     }
 }
 
-/// Returns the status once it has no error, or has had time to lose those of a start.
-pub(super) fn settled_status(context: &Context<'_>, is_changed: bool) -> Result<Status, CliError> {
+/// Returns the status once no problem `is_error`, or it has had time to lose those of a start.
+pub(super) fn settled_status(
+    context: &Context<'_>,
+    is_changed: bool,
+    is_error: impl Fn(&Problem) -> bool,
+) -> Result<Status, CliError> {
     if is_changed {
         clock::pause(DETECTION_TIME);
     }
-    let is_clean = |status: &Status| !status.problems.iter().any(Problem::is_error);
+    let is_clean = |status: &Status| !status.problems.iter().any(&is_error);
     let mut status = wait(context, SETTLING_TIMEOUT, is_clean)?;
     crate::ports::name_holders(&mut status.problems);
     Ok(status)
@@ -210,6 +216,12 @@ pub(super) fn join(
     };
     let hints = plan.hints.clone();
     call(context, &Request::Join { keys, hints })?;
+    if plan.awaits_dial {
+        let status = status(context)?;
+        if !is_connected(&status) {
+            return Ok(Answer::AwaitsDial(how_to_dial(&status, plan)));
+        }
+    }
 
     let mut status = wait(context, ANSWER_TIMEOUT, is_answered)?;
     if plan.uses_token && is_connected(&status) {
@@ -243,6 +255,18 @@ pub(super) fn join(
         message = format!("{message}; {STALE_TOKEN}");
     }
     Err(ApiError::failed(message).into())
+}
+
+fn how_to_dial(status: &Status, plan: &Plan) -> String {
+    let (dialler, scheme) = match plan.config() {
+        Some(config) if config.gateway => ("another site's gateway", "quic://"),
+        _ => ("a host of this site", ""),
+    };
+    format!(
+        "{} waits to be dialled; before the token expires, run `weft peer add {scheme}THIS-HOST` \
+         on {dialler}",
+        status.peer.nickname
+    )
 }
 
 /// Whether a peer has accepted the router, or all that it dials have refused it.

@@ -62,6 +62,8 @@ pub(super) struct Plan {
     pub(super) offer: Offer,
     /// The peer addresses in the token, for the first contact; empty if the user has named peers.
     pub(super) hints: Vec<String>,
+    /// Whether the command ends without waiting for a peer, which will dial this host later.
+    pub(super) awaits_dial: bool,
 }
 
 impl Plan {
@@ -195,7 +197,25 @@ impl Plan {
             secret,
             offer,
             hints,
+            awaits_dial: false,
         })
+    }
+
+    /// Saves the default nickname, so that a new hostname does not rename the router. That alone is
+    /// no reason to change the config file of a host that is set up, and to restart its router.
+    pub(super) fn save_nickname(&mut self, host: &Host, default: &str) {
+        let is_set = self.changes.get("nickname").or(host.config.get("nickname"));
+        let is_written = self.is_first || self.changes.iter().next().is_some();
+        if is_set.is_none() && is_written {
+            self.changes.set("nickname", default.to_owned());
+        }
+    }
+
+    /// Drops the addresses of the token. Keys that have nothing in common with the host's stay only
+    /// if a peer accepts them, so with those the command still waits for one.
+    pub(super) fn wait_for_dial(&mut self) {
+        self.hints.clear();
+        self.awaits_dial = self.offer != Offer::Unrelated;
     }
 
     /// Returns the router's configuration, without the secret; `None` if it is invalid, which the

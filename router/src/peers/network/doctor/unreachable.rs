@@ -155,7 +155,10 @@ fn hint_problem(network: &Network, addresses: &[String]) -> Option<Problem> {
                 "the token has only private addresses ({tried}), which are not dialled from a \
                  public one by the default route"
             ),
-            format!("run `{add}` with an address at which this host reaches that one"),
+            format!(
+                "run `{add}` with an address at which this host reaches that one, or there with \
+                 this host's address"
+            ),
         )
     } else if are_all_private {
         (
