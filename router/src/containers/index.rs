@@ -15,7 +15,7 @@ use weft_gossip::{PeerName, RecordEntries, RecordEntry};
 use weft_policy::{PackedLabels, mark_image_labels};
 
 use super::entries::{Container, Registered};
-use super::names::{Names, registered};
+use super::names::{Names, one_off_service, registered};
 use super::siblings::SiblingNames;
 use crate::peers::entries::Endpoint;
 use crate::peers::network::Network;
@@ -30,6 +30,8 @@ pub(crate) struct Listed {
     /// Those of its image are [marked](mark_image_labels).
     pub(crate) labels: PackedLabels,
     pub(crate) siblings: SiblingNames,
+    /// See [`one_off_service`].
+    pub(crate) one_off_service: Option<String>,
     /// Shared with the DNS server.
     pub(crate) named: Arc<Named>,
     /// See [`Containers::can_serve`](super::Containers::can_serve).
@@ -65,6 +67,7 @@ impl Listed {
             id,
             labels: PackedLabels::new(&mark_image_labels(&labels, &image_labels)),
             siblings: SiblingNames::default(),
+            one_off_service: one_off_service(&names, &labels, &image_labels),
             named: Arc::new(Named {
                 names: names.into_iter().collect(),
                 registration,

@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 
 use weft_api::{
-    ApiError, NAMES_LIMIT, Registration, alias_name, best_name_first, dns_name, full_name,
-    parse_full_name, split_name,
+    ApiError, ContainerLabels, NAMES_LIMIT, Registration, alias_name, best_name_first,
+    container_name, dns_name, full_name, parse_full_name, split_name,
 };
 use weft_fastpath::MacAddr;
 use weft_gossip::{Mesh, PeerName, RecordEntries};
@@ -80,6 +80,20 @@ pub(crate) fn namespace<'a>(names: impl IntoIterator<Item = &'a String>) -> Opti
     split_name(names.into_iter().next()?).1
 }
 
+/// Returns the full name of the Compose service of which this is a one-off container, as from
+/// `docker compose run`. Policies and an egress select the container by that name, but it is
+/// neither in DNS nor a backend under it. An image's labels do not count, since a name also grants.
+pub(crate) fn one_off_service(
+    names: &Names,
+    labels: &ContainerLabels,
+    image_labels: &BTreeSet<String>,
+) -> Option<String> {
+    let own = |key: &str| labels.get(key).filter(|_| !image_labels.contains(key));
+    own("com.docker.compose.oneoff").filter(|value| *value == "True")?;
+    let service = container_name(own("com.docker.compose.service")?)?;
+    Some(full_name(&service, Some(namespace(names)?)))
+}
+
 /// Returns the names that a router has published for one of its containers, with the aliases in the
 /// same form.
 pub(crate) fn published(mesh: &Mesh, peer: PeerName, mac: MacAddr) -> Vec<String> {
@@ -133,6 +147,25 @@ pub(super) fn size(container: &Attachment) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_its_own_labels_make_a_container_a_one_off_of_a_service() {
+        let [one_off, service] =
+            ["oneoff", "service"].map(|key| format!("com.docker.compose.{key}"));
+        let service_of = |name: &str, is_one_off: &str, of_image: &[&String]| {
+            let labels = [
+                (one_off.clone(), is_one_off.into()),
+                (service.clone(), "SMTP".into()),
+            ];
+            let of_image = of_image.iter().copied().cloned().collect();
+            one_off_service(&[name.to_owned()].into(), &labels.into(), &of_image)
+        };
+        assert_eq!(service_of("job.edge", "True", &[]).unwrap(), "smtp.edge");
+        assert_eq!(service_of("job.edge", "False", &[]), None);
+        assert_eq!(service_of("job", "True", &[]), None);
+        assert_eq!(service_of("job.edge", "True", &[&one_off]), None);
+        assert_eq!(service_of("job.edge", "True", &[&service]), None);
+    }
 
     #[test]
     fn a_refused_name_is_shown_with_what_is_allowed() {

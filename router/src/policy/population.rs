@@ -13,7 +13,7 @@ use weft_policy::{
 
 use super::Workloads;
 use crate::containers::index::Listed;
-use crate::containers::names::namespace;
+use crate::containers::names::{namespace, one_off_service};
 use crate::containers::snapshot::LocalContainer;
 
 /// A container as the policies see it, on this host or on another.
@@ -144,7 +144,12 @@ impl Selectable for LocalContainer {
 /// Describes a local container as a pod that policies can select.
 pub(super) fn pod(container: &LocalContainer) -> Pod {
     let own = &container.attachment;
-    let names = own.names.iter().chain(&container.further_names);
+    let service = one_off_service(&own.names, &own.labels, &own.image_labels);
+    let names = own
+        .names
+        .iter()
+        .chain(&container.further_names)
+        .chain(&service);
     let labels = mark_image_labels(&own.labels, &own.image_labels);
     Pod::container(
         own.key.id.clone(),
@@ -158,7 +163,7 @@ pub(super) fn pod(container: &LocalContainer) -> Pod {
 impl Listed {
     pub(super) fn built_in_labels(&self) -> impl Iterator<Item = (&str, &str)> {
         let names = self.named.names.iter().chain(&self.siblings.further);
-        built_in_labels(self.id.as_deref(), names)
+        built_in_labels(self.id.as_deref(), names.chain(&self.one_off_service))
     }
 }
 
