@@ -1,7 +1,10 @@
-//! Finds the ports of this host on which other machines reach a socket.
+//! Finds the ports of this host on which other machines reach a program's socket.
+//!
+//! The router's own UDP sockets do not count. It knows the ports on which it listens, and the
+//! others only send, or get replies, which no DNAT rule sees.
 
-use std::collections::BTreeMap;
-use std::fs::File;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
 use std::io::{self, BufRead as _, BufReader};
 use std::net::{IpAddr, SocketAddr};
 
@@ -17,20 +20,28 @@ const UNCONNECTED: &str = "07";
 /// Returns for each probe the lowest of its ports that a socket has, in either IP version. A probe
 /// is left out if the sockets cannot be listed.
 pub fn bound_ports(probes: &BTreeMap<u64, Frontend>) -> BTreeMap<u64, Option<u16>> {
+    let mut listed = BTreeMap::new();
     let answer = |(number, frontend): (&u64, &Frontend)| {
-        let ports = ports(frontend.protocol).ok()?.into_iter();
-        Some((*number, ports.filter(|port| frontend.has_port(*port)).min()))
+        let bound = listed
+            .entry(frontend.protocol)
+            .or_insert_with(|| ports(frontend.protocol));
+        let mut among = bound.as_ref().ok()?.range(frontend.first..=frontend.last);
+        Some((*number, among.next().copied()))
     };
     probes.iter().filter_map(answer).collect()
 }
 
-fn ports(protocol: Protocol) -> io::Result<Vec<u16>> {
+fn ports(protocol: Protocol) -> io::Result<BTreeSet<u16>> {
     let files = match protocol {
         Protocol::Tcp => ["tcp", "tcp6"].as_slice(),
         Protocol::Udp => &["udp", "udp6"],
         Protocol::Sctp => &["sctp/eps"],
     };
-    let mut ports = Vec::new();
+    let own = match protocol {
+        Protocol::Udp => own_sockets()?,
+        Protocol::Tcp | Protocol::Sctp => BTreeSet::new(),
+    };
+    let mut ports = BTreeSet::new();
     for name in files {
         let file = match File::open(format!("/proc/thread-self/net/{name}")) {
             // The kernel lacks IPv6 or SCTP.
@@ -40,6 +51,8 @@ fn ports(protocol: Protocol) -> io::Result<Vec<u16>> {
         for line in BufReader::new(file).lines().skip(1) {
             let line = line?;
             match (protocol, Vec::from_iter(line.split_whitespace()).as_slice()) {
+                (Protocol::Udp, [_, _, _, _, _, _, _, _, _, inode, ..]) if own.contains(*inode) => {
+                }
                 (Protocol::Tcp, [_, local, _, LISTENING, ..])
                 | (Protocol::Udp, [_, local, _, UNCONNECTED, ..]) => {
                     ports.extend(address(local).filter(is_reachable).map(|at| at.port()));
@@ -52,6 +65,19 @@ fn ports(protocol: Protocol) -> io::Result<Vec<u16>> {
         }
     }
     Ok(ports)
+}
+
+/// Returns the inode numbers of this process's sockets.
+fn own_sockets() -> io::Result<BTreeSet<String>> {
+    let inode = |entry: fs::DirEntry| {
+        let target = fs::read_link(entry.path()).ok()?;
+        let number = target.to_str()?.strip_prefix("socket:[")?.strip_suffix(']');
+        number.map(str::to_owned)
+    };
+    Ok(fs::read_dir("/proc/self/fd")?
+        .flatten()
+        .filter_map(inode)
+        .collect())
 }
 
 /// Parses `ADDRESS:PORT` in hexadecimal. The kernel prints each four bytes of the address as a
