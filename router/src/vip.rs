@@ -16,6 +16,7 @@
 //! addresses (`vip/fixed.rs`).
 
 mod advertisements;
+pub mod binding;
 mod config;
 mod desired;
 pub mod election;
@@ -95,6 +96,8 @@ struct Outdated {
     owners: BTreeSet<IpAddr>,
     /// Another input of the plan has changed.
     plan: bool,
+    /// A record or an entry has changed, so an unbound entry may have a host now.
+    bindings: bool,
 }
 
 /// Sets or removes the value of a peer. Returns whether it differs from the previous one.
@@ -406,7 +409,8 @@ impl VipController {
             self.outdated.owners.extend(elections);
         }
         self.handle_timers(mesh, now);
-        has_changed || !self.outdated.elections.is_empty()
+        let has_bound = self.bind_served(mesh, now);
+        has_changed || has_bound || !self.outdated.elections.is_empty()
     }
 
     /// Publishes what this host asks of the candidates: its inquiries, and its users of egress

@@ -158,8 +158,8 @@ fn summary(entry: &ClusterEntry) -> Option<String> {
         Some(format!("{}{mark}", ports.target(&published)))
     } else if let Some((_, Read::Present(Egress(address)))) = entry.read() {
         Some(address.to_string())
-    } else if let Some((_, Read::Present(HostEgress(nickname)))) = entry.read() {
-        Some(nickname)
+    } else if let Some((_, Read::Present(HostEgress(host)))) = entry.read() {
+        Some(host.nickname)
     } else if let Some((_, Read::Present(Reservation { name, .. }))) = entry.read() {
         Some(name)
     } else if let Some((_, Read::Present(MachineName(addresses)))) = entry.read() {

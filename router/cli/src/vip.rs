@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use weft_api::Status;
-use weft_gossip::{ClusterEntry, is_private};
+use weft_gossip::{ClusterEntry, PeerName, is_private};
 
 use super::args::{Egress, Publish};
 use super::table::Table;
@@ -14,6 +14,7 @@ use super::value::vip::{FullName, NamedPort, VipOrHost, VipPort};
 use super::{Context, cluster_entry, error::CliError, status};
 use crate::exit_code::ExitCode;
 use weft_router::io::clock;
+use weft_router::vip::binding::FixedHost;
 use weft_router::vip::entries;
 use weft_router::vip::ports::{Place, Ports};
 
@@ -42,6 +43,7 @@ pub(super) fn publish(context: &mut Context<'_>, arguments: Publish) -> Result<E
             name,
             port,
             is_local: arguments.local,
+            peer: None,
         }),
         (None, false) => {
             return Err(CliError::Usage(format!(
@@ -56,6 +58,8 @@ pub(super) fn publish(context: &mut Context<'_>, arguments: Publish) -> Result<E
     if let (Place::Vip(address), Place::Host(host), Some(_)) = (&ports.at, &at, &to) {
         check_is_not_widened(*address, host, &before)?;
     }
+    let peer = chosen_peer(&ports.at, &at, &before);
+    let to = to.map(|to| entries::Published { peer, ..to });
     let ports = Ports { at, ..ports };
     let shown = ports.to_string();
     let is_this_port = |line: &weft_api::Published| line.ports() == shown;
@@ -113,6 +117,27 @@ fn resolve(place: Place, status: &Status) -> Result<Place, CliError> {
     }
 }
 
+/// Returns the peer that the user has picked by its peer name or address, which tell hosts of one
+/// nickname apart. `resolved` is the result of [`resolve`] for `typed`.
+fn chosen_peer(typed: &Place, resolved: &Place, status: &Status) -> Option<PeerName> {
+    if typed == resolved {
+        return None;
+    }
+    let own = &status.peer;
+    let peers = status.peers.iter();
+    let peers = peers.map(|peer| (&peer.name, &peer.underlay_addresses, peer.reachable));
+    let hosts = peers.chain([(&own.name, &own.underlay_addresses, true)]);
+    let mut meant = hosts.filter(|(name, addresses, is_reachable)| match typed {
+        Place::Host(word) => *name == word,
+        // A server that was installed anew has the address of its dead predecessor.
+        Place::Vip(address) => *is_reachable && addresses.contains(address),
+    });
+    match [meant.next(), meant.next()] {
+        [Some((name, ..)), None] => name.parse().ok(),
+        _ => None,
+    }
+}
+
 /// Refuses a private address of a host that has a public one too, where its ports would also open.
 fn check_is_not_widened(address: IpAddr, host: &str, status: &Status) -> Result<(), CliError> {
     let peers = status.peers.iter().map(|peer| &peer.underlay_addresses);
@@ -140,8 +165,10 @@ pub(super) fn egress(context: &mut Context<'_>, arguments: Egress) -> Result<Exi
         )));
     }
     let before = status::get(context)?;
-    let given = arguments.address.map(|VipOrHost(at)| resolve(at, &before));
-    let given = given.transpose()?;
+    let typed = arguments.address.map(|VipOrHost(at)| at);
+    let given = typed.clone().map(|at| resolve(at, &before)).transpose()?;
+    let both = typed.as_ref().zip(given.as_ref());
+    let peer = both.and_then(|(typed, given)| chosen_peer(typed, given, &before));
     let new = given.clone().filter(|_| !arguments.remove);
     let own = Vec::from_iter(before.egress.iter().filter(|line| line.name == name));
     let is_unknown = new.is_none() && own.is_empty();
@@ -170,8 +197,8 @@ pub(super) fn egress(context: &mut Context<'_>, arguments: Egress) -> Result<Exi
             let entry = of_vip(vip.is_ipv6(), Some(entries::Egress(vip)));
             no_host.chain([entry]).collect()
         }
-        (Some(Place::Host(host)), false) => {
-            let entry = of_host(Some(entries::HostEgress(host)));
+        (Some(Place::Host(nickname)), false) => {
+            let entry = of_host(Some(entries::HostEgress(FixedHost { nickname, peer })));
             no_vips.into_iter().chain([entry]).collect()
         }
     };

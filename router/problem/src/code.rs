@@ -296,6 +296,9 @@ codes! {
     /// A port is published with `--local`, but a backend's replies would bypass the VIP, so its
     /// clients are masqueraded.
     VipHidesClient = "vip-hides-client" [],
+    /// A program has bound a port of this host after `weft publish` took it. Only clients of a
+    /// loopback address reach that program.
+    PortShadowed = "port-shadowed" [],
     /// A container has an egress VIP, but no default route that leads to it.
     EgressWithoutRoute = "egress-without-route" [commands],
 

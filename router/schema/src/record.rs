@@ -301,6 +301,9 @@ pub struct Published {
     /// Whether the VIP's owner forwards only to its own backends, which keeps the client's address.
     #[prost(bool, tag = "24")]
     pub is_local: bool,
+    /// For the ports of a host, the peer to which the entry is bound.
+    #[prost(fixed64, optional, tag = "25")]
+    pub peer: Option<u64>,
 }
 
 /// A host that uses its own addresses in place of a VIP.
@@ -332,6 +335,9 @@ pub struct EgressUsers {
 pub struct HostEgress {
     #[prost(string, tag = "1")]
     pub nickname: String,
+    /// The peer to which the entry is bound.
+    #[prost(fixed64, optional, tag = "2")]
+    pub peer: Option<u64>,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]

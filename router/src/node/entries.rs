@@ -23,7 +23,7 @@ use crate::vip::ports::Ports;
 impl Calls<'_> {
     /// Validates a change of cluster entries as a whole, and gossips the entries that differ.
     pub(super) fn set_cluster_entries(&mut self, texts: &[String]) -> Attempt {
-        let mut entries = decode(texts)?;
+        let entries = decode(texts)?;
         // This comes first, because parsed policies take many times their size.
         if !ClusterEntries::could_hold(&entries) {
             return reject(format!(
@@ -33,6 +33,8 @@ impl Calls<'_> {
         }
         self.check_is_admin()?;
         self.wait_for_sync()?;
+        let bind = |entry| self.local.vips.bind(entry, &self.peers.network);
+        let mut entries = Vec::from_iter(entries.into_iter().map(bind));
 
         let mut policies = BTreeMap::new();
         let mut published = BTreeMap::new();

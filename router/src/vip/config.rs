@@ -8,11 +8,13 @@ use weft_fastpath::nat::Protocol;
 use weft_fastpath::vip::{ExternalAddress, Frontend, IpVersion};
 use weft_gossip::{ClusterEntries, RecordEntry as _};
 
+use super::binding::FixedHost;
 use super::entries::{Egress, HostEgress, Published, PublishedPorts};
 use super::ports::{Place, Ports};
 use crate::config::Settings;
 use crate::containers::Containers;
 use crate::containers::attachments::Attachment;
+use crate::containers::names::one_off_service;
 
 /// The VIPs that cluster entries and Kubernetes request.
 #[derive(Debug, PartialEq, Eq)]
@@ -23,8 +25,10 @@ pub(super) struct VipConfig {
     pub(super) ingress: BTreeMap<Frontend, Published>,
     /// Container names, each with its egress VIP.
     pub(super) egress: BTreeSet<(String, IpAddr)>,
-    /// Container names, each with the nickname of its egress host.
-    pub(super) host_egress: BTreeMap<String, String>,
+    /// Container names, each with its egress host.
+    pub(super) host_egress: BTreeMap<String, FixedHost>,
+    /// The hosts that stand in for a VIP.
+    pub(super) hosts: BTreeSet<FixedHost>,
     pub(super) kubernetes: Vips,
     /// The addresses of all configured VIPs: ingress, egress and Kubernetes services.
     addresses: BTreeSet<IpAddr>,
@@ -42,11 +46,20 @@ impl VipConfig {
             .collect();
         let published = read_published(cluster_entries);
         let mut ingress = BTreeMap::new();
+        let mut own: Vec<&Ports> = Vec::new();
         for (ports, to) in &published {
-            if !matches!(&ports.at, Place::Host(host) if *host != settings.nickname) {
-                let addresses = addresses_at(&ports.at, settings).into_iter();
-                ingress.extend(addresses.map(|address| (ports.frontend(address), to.clone())));
+            if let Some(host) = ports.at.host(to.peer) {
+                // Entries under a former nickname may overlap those under the present one.
+                let mut renamed = own.iter().take_while(|other| other.at != ports.at);
+                if !host.means(settings.me, &settings.nickname)
+                    || renamed.any(|other| other.shares_a_port_with(ports))
+                {
+                    continue;
+                }
+                own.push(ports);
             }
+            let addresses = addresses_at(&ports.at, settings).into_iter();
+            ingress.extend(addresses.map(|address| (ports.frontend(address), to.clone())));
         }
         let mut config = Self {
             published,
@@ -54,11 +67,17 @@ impl VipConfig {
             egress,
             host_egress: cluster_entries
                 .readable()
-                .map(|(name, HostEgress(nickname))| (name, nickname))
+                .map(|(name, HostEgress(host))| (name, host))
                 .collect(),
+            hosts: BTreeSet::new(),
             kubernetes,
             addresses: BTreeSet::new(),
         };
+        let published = config.published.iter();
+        config.hosts = published
+            .filter_map(|(ports, to)| ports.at.host(to.peer))
+            .chain(config.host_egress.values().cloned())
+            .collect();
         let services = config
             .kubernetes
             .services
@@ -91,36 +110,26 @@ impl VipConfig {
         frontends.filter_map(|frontend| frontend.address.vip())
     }
 
-    /// The nicknames of the hosts that stand in for a VIP.
-    pub(super) fn hosts(&self) -> BTreeSet<&str> {
-        let hosts = self.published.keys().filter_map(|ports| match &ports.at {
-            Place::Host(nickname) => Some(nickname.as_str()),
-            Place::Vip(_) => None,
-        });
-        let of_egress = self.host_egress.values().map(String::as_str);
-        hosts.chain(of_egress).collect()
-    }
-
-    /// Returns the nickname of a container's egress host. That goes before any egress VIP.
-    fn egress_host(&self, container: &Attachment, containers: &Containers) -> Option<&str> {
+    /// Returns a container's egress host. That goes before any egress VIP.
+    fn egress_host(&self, container: &Attachment, containers: &Containers) -> Option<&FixedHost> {
         if self.host_egress.is_empty() {
             return None;
         }
-        let further = containers.sibling_names(container).further;
+        let further = further_names(container, containers);
         let mut all = self.host_egress.iter();
         all.find(|(name, _)| container.names.contains(*name) || further.contains(*name))
-            .map(|(_, nickname)| nickname.as_str())
+            .map(|(_, host)| host)
     }
 
-    /// Returns the local containers that leave through each host, by its nickname.
+    /// Returns the local containers that leave through each host.
     pub(super) fn host_egress_users<'a>(
         &self,
         containers: &'a Containers,
-    ) -> BTreeMap<&str, Vec<&'a Attachment>> {
+    ) -> BTreeMap<&FixedHost, Vec<&'a Attachment>> {
         let mut users = BTreeMap::<_, Vec<_>>::new();
         for container in containers.connected() {
-            if let Some(nickname) = self.egress_host(container, containers) {
-                users.entry(nickname).or_default().push(container);
+            if let Some(host) = self.egress_host(container, containers) {
+                users.entry(host).or_default().push(container);
             }
         }
         users
@@ -197,9 +206,9 @@ impl VipConfig {
                 continue;
             }
             let further = if self.egress.is_empty() {
-                Box::default()
+                Vec::new()
             } else {
-                containers.sibling_names(container).further
+                further_names(container, containers)
             };
             let by_name = self
                 .egress
@@ -227,6 +236,13 @@ impl VipConfig {
         }
         users
     }
+}
+
+/// Returns the names by which an egress selects a container, besides its own.
+fn further_names(container: &Attachment, containers: &Containers) -> Vec<String> {
+    let service = one_off_service(&container.names, &container.labels, &container.image_labels);
+    let of_siblings = containers.sibling_names(container).further;
+    of_siblings.into_iter().chain(service).collect()
 }
 
 /// Reads the entries of `weft publish`. Two hosts may have written overlapping ones at the same

@@ -17,6 +17,7 @@ use weft_gossip::PeerName;
 use weft_policy::Connection;
 
 use super::VipController;
+use super::binding::FixedHost;
 use super::config::addresses_at;
 use super::entries::Published;
 use super::ports::Place;
@@ -288,7 +289,7 @@ impl VipController {
             ingress: ingress
                 .map(|(port, to)| (*port, self.backends(*port, to, context)))
                 .collect(),
-            probes: self.fixed.probes(),
+            probes: self.probes(),
             egress: self.desired_egress(context),
             ..DesiredVips::default()
         };
@@ -594,7 +595,7 @@ impl VipController {
             }
             for address in addresses_at(&ports.at, &self.settings) {
                 let ip = address.version();
-                let hosts = self.trusted_addresses(&ports.at, ip);
+                let hosts = self.trusted_addresses(&ports.at, to, ip);
                 if hosts.is_empty() {
                     continue;
                 }
@@ -616,7 +617,7 @@ impl VipController {
 
     /// Returns the SNAT addresses from which other hosts may forward the clients of a place, in one
     /// IP version.
-    fn trusted_addresses(&self, place: &Place, ip: IpVersion) -> BTreeSet<IpAddr> {
+    fn trusted_addresses(&self, place: &Place, to: &Published, ip: IpVersion) -> BTreeSet<IpAddr> {
         let me = self.settings.me;
         match place {
             Place::Vip(vip) => {
@@ -627,7 +628,11 @@ impl VipController {
                     .collect()
             }
             Place::Host(nickname) => {
-                let others = self.fixed.called(nickname).filter(|(peer, _)| *peer != me);
+                let host = FixedHost {
+                    nickname: nickname.clone(),
+                    peer: to.peer,
+                };
+                let others = self.fixed.called(&host).filter(|(peer, _)| *peer != me);
                 let first = others.filter_map(|(_, one)| {
                     of_version(ip, one.entry.snat_addresses.iter().copied()).next()
                 });

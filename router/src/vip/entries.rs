@@ -7,10 +7,11 @@ use std::net::{IpAddr, SocketAddr};
 use ipnet::IpNet;
 use weft_fastpath::MacAddr;
 use weft_fastpath::nat::Protocol;
-use weft_gossip::RecordEntry;
 use weft_gossip::schema::{Schema, Unreadable};
+use weft_gossip::{PeerName, RecordEntry};
 use weft_schema::{Kind, record as wire};
 
+use super::binding::FixedHost;
 use super::election::{Candidate, CandidateState};
 use super::ports::Ports;
 
@@ -24,6 +25,8 @@ pub struct Published {
     /// Whether only the backends on the VIP's owner get traffic, so that they see the client's
     /// address.
     pub is_local: bool,
+    /// For the ports of a host, the peer to which the entry is bound ([`FixedHost`]).
+    pub peer: Option<PeerName>,
 }
 
 impl RecordEntry for Published {
@@ -77,9 +80,9 @@ impl RecordEntry for Egress {
     type Id = (String, bool);
 }
 
-/// The nickname of the host through which the containers with a given name reach external networks.
+/// The host through which the containers with a given name reach external networks.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct HostEgress(pub String);
+pub struct HostEgress(pub FixedHost);
 
 impl RecordEntry for HostEgress {
     const KIND: u16 = Kind::HostEgress as u16;
@@ -171,6 +174,7 @@ impl Schema for Published {
             name: self.name.clone(),
             port: self.port.to_wire(),
             is_local: self.is_local,
+            peer: self.peer.to_wire(),
         }
     }
 
@@ -179,6 +183,7 @@ impl Schema for Published {
             name: wire.name,
             port: Schema::from_wire(wire.port)?,
             is_local: wire.is_local,
+            peer: Schema::from_wire(wire.peer)?,
         })
     }
 }
@@ -202,12 +207,16 @@ impl Schema for HostEgress {
 
     fn to_wire(&self) -> Self::Wire {
         Self::Wire {
-            nickname: self.0.clone(),
+            nickname: self.0.nickname.clone(),
+            peer: self.0.peer.to_wire(),
         }
     }
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
-        Ok(Self(wire.nickname))
+        Ok(Self(FixedHost {
+            nickname: wire.nickname,
+            peer: Schema::from_wire(wire.peer)?,
+        }))
     }
 }
 

@@ -1,8 +1,8 @@
 //! A host that stands in for a VIP: it forwards ports of its own addresses, and needs no election.
 //!
-//! Entries name such a *fixed owner* by its nickname, so they outlive a new installation. It
-//! describes itself in a `Forwarder` entry. Before a port is published, the router that got the
-//! call asks the owner whether it is free:
+//! Entries name such a *fixed owner* as `binding.rs` says. It describes itself in a `Forwarder`
+//! entry. Before a port is published, the router that got the call asks the owner whether it is
+//! free:
 //!
 //! ```text
 //!  API call ──► PortInquiry ──gossip──► the owner lists its sockets ──► Forwarder::answers
@@ -12,16 +12,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
-use weft_api::{ApiError, DNS_ADDRESS};
+use weft_api::{ApiError, Code, DNS_ADDRESS, Problem};
 use weft_fastpath::nat::HostPort;
 use weft_fastpath::vip::{ExternalAddress, Frontend, IpVersion};
 use weft_gossip::{Mesh, PeerName, is_private};
 
+use super::binding::FixedHost;
 use super::entries::{Forwarder, HostEgressUsers, PortInquiry};
 use super::ports::{Place, Ports};
 use super::{INQUIRY_LIFETIME, Outdated, VipController, replace_entry};
 use crate::api::Failure;
 use crate::containers::Containers;
+use crate::containers::attachments::Attachment;
 use crate::peers::network::Network;
 
 /// The most inquiries of one router that a host answers at a time.
@@ -31,10 +33,19 @@ const INQUIRY_LIMIT: usize = 64;
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct FixedOwner {
     nickname: String,
-    is_reachable: bool,
+    pub(super) is_reachable: bool,
     /// Its public addresses.
     pub(super) public: Vec<IpAddr>,
     pub(super) entry: Forwarder,
+}
+
+/// A host through which local containers leave.
+pub(super) struct EgressHost<'a> {
+    /// Its nickname in the entries, with a suffix if that alone would be ambiguous.
+    pub(super) name: String,
+    /// Its peer name; `None` while it does not forward.
+    pub(super) owner: Option<PeerName>,
+    pub(super) users: Vec<&'a Attachment>,
 }
 
 /// The entries about fixed owners in all records, including this router's.
@@ -59,6 +70,7 @@ impl FixedOwners {
         };
         let record = record.filter(|_| !mesh.is_of_other_cluster(peer));
         let is_reachable = is_ours || mesh.reaches(peer);
+        outdated.bindings = true;
 
         let owner = record.and_then(|record| {
             Some(FixedOwner {
@@ -73,6 +85,10 @@ impl FixedOwners {
                 is_reachable,
             })
         });
+        // Our record lists an egress host's users under its present nickname.
+        let before = self.owners.get(&peer).map(|known| &known.nickname);
+        let is_renamed = before != owner.as_ref().map(|owner| &owner.nickname);
+        outdated.everything |= is_renamed && !is_ours;
         outdated.plan |= replace_entry(&mut self.owners, peer, owner);
 
         let other = record.filter(|_| !is_ours);
@@ -90,10 +106,10 @@ impl FixedOwners {
         outdated.everything |= replace_entry(&mut self.inquiries, peer, inquiries);
     }
 
-    /// The hosts with this nickname. One that was installed anew has two records for a while.
-    pub(super) fn called(&self, nickname: &str) -> impl Iterator<Item = (PeerName, &FixedOwner)> {
+    /// The hosts that an entry may mean. An unbound one means all that have its nickname.
+    pub(super) fn called(&self, host: &FixedHost) -> impl Iterator<Item = (PeerName, &FixedOwner)> {
         let named = self.owners.iter();
-        let named = named.filter(move |(_, owner)| owner.nickname == nickname);
+        let named = named.filter(move |(peer, owner)| host.means(**peer, &owner.nickname));
         named.map(|(peer, owner)| (*peer, owner))
     }
 
@@ -101,18 +117,24 @@ impl FixedOwners {
         self.owners.get(&peer)
     }
 
-    /// Returns the host that a nickname means; `None` if several that are up have it. The router of
+    /// Returns the host that an entry means; `None` if it means several that are up. The router of
     /// that host may be stopped while its kernel still forwards.
-    pub(super) fn owner(&self, nickname: &str, network: &Network) -> Option<PeerName> {
-        let mut reachable = self.called(nickname).filter(|(_, one)| one.is_reachable);
+    pub(super) fn owner(&self, host: &FixedHost, network: &Network) -> Option<PeerName> {
+        let mut reachable = self.called(host).filter(|(_, one)| one.is_reachable);
         match [reachable.next(), reachable.next()] {
             [Some((peer, _)), None] => Some(peer),
             [Some(_), Some(_)] => None,
             [None, _] => {
-                let mut all = self.called(nickname).map(|(peer, _)| peer);
+                let mut all = self.called(host).map(|(peer, _)| peer);
                 all.find(|peer| network.is_reached_by_kernel(*peer))
             }
         }
+    }
+
+    /// Returns the [owner](Self::owner) of an entry, unless it reports an obstacle.
+    pub(super) fn forwarder(&self, host: &FixedHost, network: &Network) -> Option<PeerName> {
+        let owner = self.owner(host, network)?;
+        self.get(owner)?.entry.obstacle.is_none().then_some(owner)
     }
 
     /// Returns the ports of this host that any router asks about, by the number of the inquiry.
@@ -131,20 +153,29 @@ impl FixedOwners {
 /// The inquiries of this router's API calls.
 #[derive(Debug, Default)]
 pub(super) struct PortInquiries {
-    /// The number and the expiry of each, by its ports and the arrival time of its call.
-    open: BTreeMap<(Ports, Instant), (u64, Instant)>,
+    /// Each by its ports and the arrival time of its call.
+    open: BTreeMap<(Ports, Instant), OpenInquiry>,
     count: u64,
+}
+
+#[derive(Debug)]
+struct OpenInquiry {
+    number: u64,
+    expiry: Instant,
+    /// Whether the host has found the ports free. The inquiry then leaves our record, so that the
+    /// host gets to the others of its call.
+    is_free: bool,
 }
 
 impl PortInquiries {
     /// Drops the expired ones. Returns whether there were any.
     pub(super) fn expire(&mut self, now: Instant) -> bool {
-        let expired = self.open.extract_if(.., |_, (_, expiry)| *expiry <= now);
+        let expired = self.open.extract_if(.., |_, inquiry| inquiry.expiry <= now);
         expired.count() > 0
     }
 
     pub(super) fn expiries(&self) -> impl Iterator<Item = Instant> {
-        self.open.values().map(|(_, expiry)| *expiry)
+        self.open.values().map(|inquiry| inquiry.expiry)
     }
 }
 
@@ -155,9 +186,96 @@ impl VipController {
         self.bound_ports.clone_from(bound);
     }
 
+    /// Returns the ports at which the reconciler must look for sockets: those of inquiries, and
+    /// those that this host has published.
+    pub(super) fn probes(&self) -> BTreeMap<u64, Frontend> {
+        let mut probes = self.fixed.probes();
+        probes.extend(
+            self.own_ports().map(|(number, ports)| {
+                (number, ports.frontend(ExternalAddress::Host(IpVersion::V4)))
+            }),
+        );
+        probes
+    }
+
+    /// Returns the published ports of this host, each with the number of its probe.
+    fn own_ports(&self) -> impl Iterator<Item = (u64, &Ports)> {
+        let own = self.config.published.iter().filter(|(ports, to)| {
+            let host = ports.at.host(to.peer);
+            host.is_some_and(|host| self.is_meant_by(&host))
+        });
+        own.map(|(ports, _)| {
+            let [protocol, first, last] =
+                [ports.protocol as u16, ports.first, ports.last].map(u64::from);
+            (protocol << 32 | first << 16 | last, ports)
+        })
+    }
+
+    /// Reports the programs that have bound a published port of this host.
+    pub(super) fn shadowed_port_problems(&self) -> impl Iterator<Item = Problem> {
+        self.own_ports().filter_map(|(number, ports)| {
+            let port = (*self.bound_ports.get(&number)?)?;
+            let text = format!(
+                "a program uses port {port} (see `ss -lnp sport {port}`), but {ports} is \
+                 published, so its clients reach a container instead"
+            );
+            let remedy = format!(
+                "give the program another port or a loopback address, or run `weft publish \
+                 --remove {ports}` on an admin"
+            );
+            Some(Problem::warning(Code::PortShadowed, ports, text, remedy))
+        })
+    }
+
     /// Whether an entry names this host in place of a VIP.
     pub(super) fn is_fixed_owner(&self) -> bool {
-        self.config.hosts().contains(&*self.settings.nickname)
+        self.config.hosts.iter().any(|host| self.is_meant_by(host))
+    }
+
+    /// Whether an entry means this host, alone or among others of its nickname.
+    pub(super) fn is_meant_by(&self, host: &FixedHost) -> bool {
+        host.means(self.settings.me, &self.settings.nickname)
+    }
+
+    /// Whether this host is the egress of any name.
+    pub(super) fn is_egress_host(&self, network: &Network) -> bool {
+        let mut hosts = self.config.host_egress.values();
+        hosts.any(|host| self.fixed.owner(host, network) == Some(self.settings.me))
+    }
+
+    /// Returns the hosts through which local containers leave. This host may be among them.
+    pub(super) fn egress_hosts<'a>(
+        &self,
+        containers: &'a Containers,
+        network: &Network,
+    ) -> Vec<EgressHost<'a>> {
+        let mut taken = BTreeSet::from([self.settings.nickname.clone()]);
+        let mut hosts = Vec::new();
+        for (host, users) in self.config.host_egress_users(containers) {
+            let mut name = host.nickname.clone();
+            while !taken.insert(name.clone()) {
+                name.push('/');
+            }
+            let owner = self.fixed.owner(host, network);
+            hosts.push(EgressHost { name, owner, users });
+        }
+        hosts
+    }
+
+    /// Returns the local containers that leave through each host, by the nickname under which that
+    /// host looks for them in our record.
+    pub(super) fn users_by_nickname<'a>(
+        &self,
+        containers: &'a Containers,
+    ) -> BTreeMap<&str, Vec<&'a Attachment>> {
+        let mut all = BTreeMap::<_, Vec<_>>::new();
+        for (host, users) in self.config.host_egress_users(containers) {
+            let other = host.peer.filter(|peer| *peer != self.settings.me);
+            let owner = other.and_then(|peer| self.fixed.get(peer));
+            let nickname = owner.map_or(&host.nickname, |owner| &owner.nickname);
+            all.entry(nickname.as_str()).or_default().extend(users);
+        }
+        all
     }
 
     /// Returns why this host must not forward its own ports.
@@ -174,7 +292,9 @@ impl VipController {
     /// Publishes this router's inquiries, and its `Forwarder` entry.
     pub(super) fn publish_fixed(&self, containers: &Containers, mesh: &mut Mesh, now: Instant) {
         let open = self.port_inquiries.open.iter();
-        let open = open.map(|((ports, _), (number, _))| ((*number, ports.clone()), PortInquiry));
+        let open = open
+            .filter(|(_, inquiry)| !inquiry.is_free)
+            .map(|((ports, _), inquiry)| ((inquiry.number, ports.clone()), PortInquiry));
         mesh.set_all(open, now);
 
         let probes = self.fixed.probes();
@@ -214,53 +334,49 @@ impl VipController {
         Some(bound.map(by_program).unwrap_or_default())
     }
 
-    /// Returns the one reachable host with a nickname, or else what is wrong.
-    pub(crate) fn find_host(nickname: &str, network: &Network) -> Result<PeerName, String> {
-        let mesh = &network.mesh;
-        let records = [mesh.own_record()].into_iter().chain(mesh.records());
-        let named: BTreeSet<PeerName> = records
-            .filter(|record| record.nickname == nickname && !network.is_other_cluster(record.name))
-            .map(|record| record.name)
-            .collect();
-        let is_up = |peer: &&PeerName| **peer == mesh.name() || mesh.reaches(**peer);
-        let shown = format!("{nickname:.64}").escape_debug().to_string();
-        match Vec::from_iter(named.iter().filter(is_up))[..] {
-            [only] => Ok(*only),
-            [] if named.is_empty() => Err(format!(
-                "no host is called {shown}; `weft peer list` has the nicknames"
-            )),
-            [] => Err(format!("{shown} is unreachable; start its router")),
-            [..] => Err(format!(
-                "several hosts are called {shown}; give each its own nickname"
-            )),
-        }
-    }
-
     /// Succeeds once the host of `ports` has found them free. `since` is the arrival time of the
     /// API call, which is retried until then.
     pub(super) fn check_host_ports(
         &mut self,
         ports: &Ports,
-        nickname: &str,
+        host: &FixedHost,
         since: Instant,
         network: &Network,
         now: Instant,
     ) -> Result<(), Failure> {
         let reject = |reason| ApiError::failed(format!("{ports} cannot be published: {reason}"));
-        let host = Self::find_host(nickname, network).map_err(reject)?;
+        let peer = Self::find_host(host, network).map_err(reject)?;
+        let mesh = &network.mesh;
+        let nickname = &mesh.record(peer).unwrap_or(mesh.own_record()).nickname;
+        // A host answers the inquiries with its present nickname.
+        let asked = Ports {
+            at: Place::Host(nickname.clone()),
+            ..*ports
+        };
 
         let PortInquiries { open, count } = &mut self.port_inquiries;
-        let (number, expiry) = open.entry((ports.clone(), since)).or_insert_with(|| {
+        let inquiry = open.entry((asked, since)).or_insert_with(|| {
             self.outdated.everything = true;
             *count += 1;
-            let run = network.mesh.own_record().incarnation.0 << 32;
-            (self.settings.me.as_u64() ^ run ^ *count, now)
+            let run = mesh.own_record().incarnation.0 << 32;
+            OpenInquiry {
+                number: self.settings.me.as_u64() ^ run ^ *count,
+                expiry: now,
+                is_free: false,
+            }
         });
-        *expiry = now + INQUIRY_LIFETIME;
+        inquiry.expiry = now + INQUIRY_LIFETIME;
+        if inquiry.is_free {
+            return Ok(());
+        }
 
-        let owner = self.fixed.get(host);
-        match owner.and_then(|owner| owner.entry.answers.get(number)) {
-            Some(reason) if reason.is_empty() => Ok(()),
+        let owner = self.fixed.get(peer);
+        match owner.and_then(|owner| owner.entry.answers.get(&inquiry.number)) {
+            Some(reason) if reason.is_empty() => {
+                inquiry.is_free = true;
+                self.outdated.everything = true;
+                Ok(())
+            }
             Some(reason) => Err(reject(format!(
                 "on {nickname}, {}; free it, or choose another port",
                 shown(reason)

@@ -15,6 +15,7 @@ use weft_gossip::Mesh;
 
 use super::desired::other_ports;
 use super::entries::HostEgressUsers;
+use super::fixed::EgressHost;
 use super::{PlanContext, VipController};
 use crate::containers::Containers;
 
@@ -34,7 +35,7 @@ impl VipController {
         now: Instant,
     ) {
         let mut entries = BTreeMap::new();
-        for (nickname, users) in self.config.host_egress_users(containers) {
+        for (nickname, users) in self.users_by_nickname(containers) {
             // A reply to one of this host's own addresses would end here.
             let own = others.host_addresses.iter().map(|own| own.addr().into());
             let mut entry = HostEgressUsers {
@@ -56,8 +57,9 @@ impl VipController {
     /// Adds the egress of the local containers that leave through another host. Those that leave
     /// through this one need no rule.
     pub(super) fn add_egress_hosts(&self, desired: &mut DesiredVips, context: &PlanContext<'_>) {
-        for (nickname, users) in self.config.host_egress_users(context.containers) {
-            let owner = self.fixed.owner(nickname, context.network);
+        for EgressHost { name, owner, users } in
+            self.egress_hosts(context.containers, context.network)
+        {
             if owner == Some(self.settings.me) {
                 continue;
             }
@@ -81,7 +83,7 @@ impl VipController {
                     owner_mac: owner.map(|peer| MacAddr::from_peer(peer.as_u64())),
                     direct: direct.clone(),
                 };
-                let source = Source::Host(ip, nickname.to_owned());
+                let source = Source::Host(ip, name.clone());
                 desired.egress.insert(source, egress);
             }
         }
@@ -89,11 +91,10 @@ impl VipController {
 
     /// Adds what this host does as the egress of other hosts' containers.
     pub(super) fn add_own_egress(&self, desired: &mut DesiredVips, context: &PlanContext<'_>) {
-        let nickname = &self.settings.nickname;
-        let is_named = self.config.host_egress.values().any(|one| one == nickname);
-        if !is_named || self.fixed.owner(nickname, context.network) != Some(self.settings.me) {
+        if !self.is_egress_host(context.network) {
             return;
         }
+        let nickname = &self.settings.nickname;
         for range in self.egress_ranges(context) {
             let users = self.fixed.users.values().flat_map(|one| &one.addresses);
             let in_range = users.filter(|user| range.contains(*user));

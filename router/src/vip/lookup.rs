@@ -9,7 +9,7 @@ use weft_gossip::{PeerName, Record};
 use super::VipController;
 use super::election::Candidate;
 use super::entries::{EgressUsers, Published};
-use super::ports::{Place, Ports};
+use super::ports::Place;
 use crate::containers::index::NameIndex;
 use crate::peers::network::Network;
 
@@ -29,16 +29,29 @@ impl VipController {
             .is_some_and(Candidate::is_eligible)
     }
 
-    /// Returns where one port is forwarded to; `None` if it is not published.
-    pub(crate) fn published_at(&self, at: Place, port: HostPort) -> Option<Published> {
-        let wanted = Ports {
-            at,
-            protocol: port.protocol,
-            first: port.port,
-            last: port.port,
-        };
-        let mut all = self.config.published.iter();
-        let (ports, to) = all.find(|(ports, _)| ports.overlaps(&wanted))?;
+    /// Returns where a port of a VIP is forwarded to; `None` if it is not published.
+    pub(crate) fn published_at(&self, vip: IpAddr, port: HostPort) -> Option<Published> {
+        self.find_published(port, |at, _| *at == Place::Vip(vip))
+    }
+
+    /// Returns where a port of the host with this record is forwarded to, if it is published.
+    pub(crate) fn published_on(&self, record: &Record, port: HostPort) -> Option<Published> {
+        self.find_published(port, |at, to| {
+            let host = at.host(to.peer);
+            host.is_some_and(|host| host.means(record.name, &record.nickname))
+        })
+    }
+
+    fn find_published(
+        &self,
+        port: HostPort,
+        is_there: impl Fn(&Place, &Published) -> bool,
+    ) -> Option<Published> {
+        let (ports, to) = self.config.published.iter().find(|(ports, to)| {
+            ports.protocol == port.protocol
+                && (ports.first..=ports.last).contains(&port.port)
+                && is_there(&ports.at, to)
+        })?;
         Some(Published {
             port: to.port + (port.port - ports.first),
             ..to.clone()

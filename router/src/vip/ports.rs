@@ -6,9 +6,10 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 use weft_fastpath::nat::Protocol;
 use weft_fastpath::vip::{ExternalAddress, Frontend};
-use weft_gossip::ClusterEntry;
 use weft_gossip::schema::Unreadable;
+use weft_gossip::{ClusterEntry, PeerName};
 
+use super::binding::FixedHost;
 use super::entries::{Published, PublishedPorts};
 
 /// Where clients connect. This is part of an entry's ID, and never changes.
@@ -16,8 +17,22 @@ use super::entries::{Published, PublishedPorts};
 pub enum Place {
     /// At a VIP.
     Vip(IpAddr),
-    /// At the own addresses of the host with this nickname.
+    /// At the own addresses of a host. The entry's value says which peer this nickname means.
     Host(String),
+}
+
+impl Place {
+    /// Returns the host of an entry that is bound to `peer`; `None` for a VIP.
+    #[must_use]
+    pub fn host(&self, peer: Option<PeerName>) -> Option<FixedHost> {
+        match self {
+            Self::Vip(_) => None,
+            Self::Host(nickname) => Some(FixedHost {
+                nickname: nickname.clone(),
+                peer,
+            }),
+        }
+    }
 }
 
 /// A port, or a range of them. This is part of an entry's ID, and never changes.
@@ -71,9 +86,12 @@ impl Ports {
     }
 
     pub(super) fn overlaps(&self, other: &Self) -> bool {
-        (&self.at, self.protocol) == (&other.at, other.protocol)
-            && self.first <= other.last
-            && other.first <= self.last
+        self.at == other.at && self.shares_a_port_with(other)
+    }
+
+    /// Whether the two would overlap if they were at one place.
+    pub(super) fn shares_a_port_with(&self, other: &Self) -> bool {
+        self.protocol == other.protocol && self.first <= other.last && other.first <= self.last
     }
 
     /// Returns the backend's port for the last of these; `None` if there is no such port.

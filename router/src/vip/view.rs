@@ -10,9 +10,9 @@ use weft_api::{
 use weft_fastpath::vip::{ExternalAddress, IpVersion};
 use weft_gossip::PeerName;
 
+use super::binding::FixedHost;
 use super::election::{Candidate, CandidateState};
 use super::entries;
-use super::fixed::shown;
 use super::ports::{Place, Ports};
 use super::{PlanContext, VipController};
 use crate::api::Failure;
@@ -79,20 +79,34 @@ impl VipController {
                  range"
             ));
         }
-        let existing = self.config.published.keys();
-        let new = change.iter().filter(|(_, to)| to.is_some());
+        let existing = self.config.published.iter();
+        let new = change
+            .iter()
+            .filter_map(|(other, to)| Some((other, to.as_ref()?)));
         let mut others = existing
-            .filter(|other| !change.contains_key(other))
-            .chain(new.map(|(other, _)| other));
-        if let Some(other) = others.find(|other| *other != ports && other.overlaps(ports)) {
+            .filter(|(other, _)| !change.contains_key(other))
+            .chain(new);
+        // A host may have entries under a former nickname too.
+        let collides = |(other, its): &(&Ports, &entries::Published)| {
+            let is_same_place = other.at == ports.at || (to.peer.is_some() && its.peer == to.peer);
+            *other != ports && is_same_place && other.shares_a_port_with(ports)
+        };
+        if let Some((other, _)) = others.find(collides) {
             return reject(format!(
                 "it overlaps {other}; remove that first, or choose other ports"
             ));
         }
+        let before = self.config.published.get(ports);
         match &ports.at {
-            _ if self.config.published.contains_key(ports) => Ok(()),
+            _ if before.is_some_and(|old| old.peer.is_none() || old.peer == to.peer) => Ok(()),
             Place::Vip(address) => self.check_address(*address, since, network, now),
-            Place::Host(nickname) => self.check_host_ports(ports, nickname, since, network, now),
+            Place::Host(nickname) => {
+                let host = FixedHost {
+                    nickname: nickname.clone(),
+                    peer: to.peer,
+                };
+                self.check_host_ports(ports, &host, since, network, now)
+            }
         }
     }
 
@@ -186,27 +200,29 @@ impl VipController {
             .map(|peer| network.nickname(peer))
     }
 
-    /// Returns the host that forwards the connections of a place.
-    fn forwarder(&self, place: &Place, network: &Network) -> Option<PeerName> {
+    /// Returns the host that forwards the connections of a place, whose entry is bound to `peer`.
+    fn forwarder(
+        &self,
+        place: &Place,
+        peer: Option<PeerName>,
+        network: &Network,
+    ) -> Option<PeerName> {
         match place {
             Place::Vip(address) => self.advertisements.owner(*address, network),
-            Place::Host(nickname) => {
-                let owner = self.fixed.owner(nickname, network)?;
-                let entry = &self.fixed.get(owner)?.entry;
-                entry.obstacle.is_none().then_some(owner)
-            }
+            Place::Host(_) => self.fixed.forwarder(&place.host(peer)?, network),
         }
     }
 
     fn published_port(
         &self,
         at: &Place,
+        peer: Option<PeerName>,
         port: u16,
         protocol: &str,
         to: String,
         network: &Network,
     ) -> Published {
-        let owner = self.forwarder(at, network);
+        let owner = self.forwarder(at, peer, network);
         Published {
             address: at.api_address(),
             fixed_host: at.nickname(),
@@ -229,7 +245,14 @@ impl VipController {
             let line = Published {
                 last_port: (ports.first < ports.last).then_some(ports.last),
                 is_local: to.is_local,
-                ..self.published_port(&ports.at, ports.first, protocol, ports.target(to), network)
+                ..self.published_port(
+                    &ports.at,
+                    to.peer,
+                    ports.first,
+                    protocol,
+                    ports.target(to),
+                    network,
+                )
             };
             (line, to)
         })
@@ -256,7 +279,7 @@ impl VipController {
             let at = Place::Vip(service.address);
             for (port, protocol) in &service.ports {
                 let to = service.name.clone();
-                lines.push(self.published_port(&at, *port, protocol, to, network));
+                lines.push(self.published_port(&at, None, *port, protocol, to, network));
             }
         }
         lines
@@ -270,11 +293,12 @@ impl VipController {
             .iter()
             .map(|egress| (egress.name.clone(), egress.address));
         let all = self.config.egress.iter().cloned().chain(of_pods);
-        let by_vip = all.map(|(name, address)| (name, Place::Vip(address)));
+        let by_vip = all.map(|(name, address)| (name, Place::Vip(address), None));
         let by_host = self.config.host_egress.iter();
-        let by_host = by_host.map(|(name, host)| (name.clone(), Place::Host(host.clone())));
-        let line = |(name, at): (String, Place)| {
-            let owner = self.forwarder(&at, network);
+        let by_host = by_host
+            .map(|(name, host)| (name.clone(), Place::Host(host.nickname.clone()), host.peer));
+        let line = |(name, at, peer): (String, Place, Option<PeerName>)| {
+            let owner = self.forwarder(&at, peer, network);
             Egress {
                 name,
                 address: at.api_address(),
@@ -297,63 +321,40 @@ impl VipController {
         for vip in self.config.addresses() {
             findings.push(self.owner_finding(vip, context.network));
         }
-        for nickname in self.config.hosts() {
-            findings.push(self.fixed_owner_finding(nickname, context.network));
+        for host in &self.config.hosts {
+            findings.push(self.fixed_owner_finding(host, context.network));
         }
         let published = self.config.published.iter();
         let served: BTreeSet<_> = published.map(|(ports, to)| (&ports.at, &to.name)).collect();
         for (at, name) in served {
             findings.extend(context.without_backend(at, name).map(Finding::from));
         }
-        for (at, name) in self.local_only_services() {
+        for (at, peer, name) in self.local_only_services() {
             findings.extend(
-                self.owner_backend_problem(at, name, context)
+                self.owner_backend_problem(at, peer, name, context)
                     .map(Finding::from),
             );
         }
         findings
     }
 
-    /// Returns the places that have a `--local` port, with the names of its backends.
-    fn local_only_services(&self) -> BTreeSet<(&Place, &String)> {
+    /// Returns the places that have a `--local` port, with its peer and its backends' name.
+    fn local_only_services(&self) -> BTreeSet<(&Place, Option<PeerName>, &String)> {
         let local = self.config.published.iter().filter(|(_, to)| to.is_local);
-        local.map(|(ports, to)| (&ports.at, &to.name)).collect()
-    }
-
-    /// Says whether a host that stands in for a VIP does its work.
-    fn fixed_owner_finding(&self, nickname: &str, network: &Network) -> Finding {
-        let place = Place::Host(nickname.to_owned());
-        if self.forwarder(&place, network).is_some() {
-            let text = format!("{nickname} forwards for `weft publish` and `weft egress`");
-            return Finding::passed("forwarder", text);
-        }
-        let code = Code::VipWithoutOwner;
-        let text = |reason: &str| format!("nothing is forwarded through {nickname}: {reason}");
-        let mut named = self.fixed.called(nickname);
-        let obstacle = named.find_map(|(_, one)| one.entry.obstacle.as_deref());
-        let on_that_host = "see `weft status` on that host";
-        match (Self::find_host(nickname, network), obstacle) {
-            (Err(reason), _) => {
-                let remedy = "set up one host with that nickname, or remove what `weft publish` \
-                              and `weft egress` list for it";
-                Finding::error(code, nickname, text(&reason), remedy)
-            }
-            (Ok(_), Some(reason)) => {
-                Finding::error(code, nickname, text(&shown(reason)), on_that_host)
-            }
-            (Ok(_), None) => {
-                Finding::warning(code, nickname, text("it has not begun"), on_that_host)
-            }
-        }
+        local
+            .map(|(ports, to)| (&ports.at, to.peer, &to.name))
+            .collect()
     }
 
     /// Checks that the containers of this host can use their VIPs.
     pub(crate) fn host_findings(&self, context: &PlanContext<'_>) -> Vec<Finding> {
         let local = self.local_only_services().into_iter();
-        let hidden = local.filter_map(|(at, name)| self.hidden_client_problem(at, name, context));
+        let hidden = local
+            .filter_map(|(at, peer, name)| self.hidden_client_problem(at, peer, name, context));
         let mut lines: Vec<Finding> = hidden
             .chain(self.routed_client_problems())
             .chain(self.denied_backend_problems(context))
+            .chain(self.shadowed_port_problems())
             .map(Finding::from)
             .collect();
         let by_vip = self.config.egress_users(context.containers).into_iter();
@@ -362,7 +363,7 @@ impl VipController {
             .config
             .host_egress_users(context.containers)
             .into_iter();
-        let by_host = by_host.map(|(nickname, users)| (format!("host {nickname}"), users));
+        let by_host = by_host.map(|(host, users)| (format!("host {}", host.nickname), users));
         for (egress, users) in by_vip.chain(by_host) {
             for user in users.into_iter().filter(|user| user.lacks_default_route()) {
                 let name = user.name();
@@ -448,10 +449,11 @@ impl VipController {
     fn owner_backend_problem(
         &self,
         at: &Place,
+        peer: Option<PeerName>,
         name: &str,
         context: &PlanContext<'_>,
     ) -> Option<Problem> {
-        let owner = self.forwarder(at, context.network)?;
+        let owner = self.forwarder(at, peer, context.network)?;
         let has_backend = if owner == self.settings.me {
             context.containers.serving(name).next().is_some()
         } else {
@@ -487,11 +489,12 @@ impl VipController {
     fn hidden_client_problem(
         &self,
         at: &Place,
+        peer: Option<PeerName>,
         name: &str,
         context: &PlanContext<'_>,
     ) -> Option<Problem> {
         let ip = at.address().version();
-        let is_elsewhere = matches!(at, Place::Host(host) if *host != self.settings.nickname);
+        let is_elsewhere = at.host(peer).is_some_and(|host| !self.is_meant_by(&host));
         if is_elsewhere || !self.forwards(at.address()) {
             return None;
         }

@@ -71,6 +71,7 @@ impl World {
                     name: SERVICE.into(),
                     port,
                     is_local: self.rng.random_ratio(1, 6),
+                    peer: None,
                 };
                 ClusterEntry::new(
                     &(SocketAddr::new(VIP, port), Protocol::Tcp),

@@ -20,6 +20,7 @@ use crate::containers::attachments::Pod;
 use crate::containers::entries::Naming;
 use crate::peers::datapath::{Fastpath, Plaintext};
 use crate::policy::host_ports::Publisher;
+use crate::vip::binding::FixedHost;
 use crate::vip::election::CandidateState;
 use crate::vip::ports::{Place, Ports};
 
@@ -311,6 +312,7 @@ fn vips(golden: &mut Golden) {
                 name: "web".into(),
                 port: 8080,
                 is_local: false,
+                peer: None,
             },
         );
     }
@@ -448,6 +450,7 @@ fn a_local_port_keeps_its_meaning() {
         name: "web".into(),
         port: 8080,
         is_local: true,
+        peer: None,
     };
     golden.entry(
         "published-local",
@@ -464,6 +467,7 @@ fn ranges_and_the_ports_of_a_host_keep_their_meaning() {
         name: "web".into(),
         port: 80,
         is_local: false,
+        peer: None,
     });
     let of_host = Ports {
         at: Place::Host("vps".into()),
@@ -488,9 +492,38 @@ fn ranges_and_the_ports_of_a_host_keep_their_meaning() {
 }
 
 #[test]
+fn entries_that_are_bound_to_a_peer_keep_their_meaning() {
+    let mut golden = Golden::parse(include_str!(
+        "../../../../tests/golden/0.4/entries/bound.txt"
+    ));
+    let peer = Some(PeerName::from_u64(0x0102_0304_0506_0708));
+    let ports = Ports {
+        at: Place::Host("vps".into()),
+        protocol: Protocol::Udp,
+        first: 25,
+        last: 30,
+    };
+    let to = PublishedPorts(Published {
+        name: "web".into(),
+        port: 80,
+        is_local: false,
+        peer,
+    });
+    golden.entry("bound-ports", &ports, &to);
+    let nickname = "vps".into();
+    let egress = HostEgress(FixedHost { nickname, peer });
+    golden.entry("bound-egress", &"web".into(), &egress);
+    golden.finish();
+}
+
+#[test]
 fn egress_through_a_host_keeps_its_meaning() {
     let mut golden = Golden::parse(HOST_EGRESS);
-    golden.entry("host-egress", &"web".into(), &HostEgress("vps".into()));
+    golden.entry(
+        "host-egress",
+        &"web".into(),
+        &HostEgress(FixedHost::called("vps")),
+    );
     let users = HostEgressUsers {
         addresses: [parse("10.32.0.2"), parse("10.32.0.3")].into(),
         returning: [parse("10.32.0.2")].into(),

@@ -53,6 +53,7 @@ fn published_with(is_local: bool) -> State {
             name: "web".into(),
             port: 80,
             is_local,
+            peer: None,
         }),
     );
     bench

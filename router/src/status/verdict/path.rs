@@ -25,8 +25,8 @@ use super::hosts::{Host, Hosts, Place};
 use super::{PAIR_LIMIT, check_count, destination};
 use crate::policy::Outcome;
 use crate::status::Overview;
+use crate::vip::VipController;
 use crate::vip::entries::Published;
-use crate::vip::{VipController, ports};
 
 const DNS_PORT: u16 = 53;
 /// The default of the API server's `--service-node-port-range`.
@@ -63,14 +63,13 @@ impl<'a> Tracer<'a> {
         let vips = self.overview.vips;
         if let Some(port) = host_port(dialled) {
             if vips.is_vip(dialled.server) {
-                let published = vips.published_at(ports::Place::Vip(dialled.server), port);
+                let published = vips.published_at(dialled.server, port);
                 return self.through_vip(dialled, published.as_ref(), from, None);
             }
             if let Place::Host(host) = to
                 && !dialled.server.is_loopback()
                 && dialled.server != DNS_ADDRESS
-                && let at = ports::Place::Host(host.record.nickname.clone())
-                && let Some(published) = vips.published_at(at, port)
+                && let Some(published) = vips.published_on(host.record, port)
             {
                 return self.through_vip(dialled, Some(&published), from, Some(host.name()));
             }
