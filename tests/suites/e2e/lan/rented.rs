@@ -8,23 +8,21 @@
 //!
 //! `internet` is the default gateway of all, so a container that leaves the wrong way is seen.
 
+mod binding;
+mod guide;
+
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 
 use anyhow::{Context as _, Result, ensure};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use weft_tests::dns::addresses;
-use weft_tests::docker::InstalledDocker;
 use weft_tests::policies::file::apply;
 use weft_tests::problems::{Code, wait_ended, wait_problem};
-use weft_tests::wan::{Edge, Wan};
-use weft_tests::{
-    Container, Fabric, Host, Machine, Netns, deadline, host, kernel, scenario, seeds,
-};
+use weft_tests::{Container, Fabric, Host, deadline, host, kernel, scenario, seeds};
 
 use super::visits::{Greeter, Greeting, PORT, ask, visit, wait_greeting};
 use super::{SOON, WITH_IPV6};
-use crate::guide::page::{self, shell};
 
 /// The addresses of the server, of a visitor, and of a machine in the office's LAN.
 const PUBLIC: [&str; 2] = ["203.0.113.10", "2001:db8:1::10"];
@@ -285,7 +283,7 @@ fn the_edge_follows_its_model_through_moves_policies_restarts_and_flushes() -> R
 }
 
 #[test]
-fn nothing_leaves_while_the_server_is_dead_and_a_new_one_of_its_name_takes_over() -> Result<()> {
+fn nothing_leaves_while_the_server_is_dead_and_its_successor_takes_over() -> Result<()> {
     scenario(|fabric| {
         let mut company = Company::new(fabric, None)?;
         let (web, _greeter) = company.start_web(fabric, 2, "web")?;
@@ -315,6 +313,7 @@ fn nothing_leaves_while_the_server_is_dead_and_a_new_one_of_its_name_takes_over(
         apply(fabric, &company.hosts[1], "")?;
 
         let server = &mut company.hosts[0];
+        let old = server.peer_name()?;
         server.kill()?;
         server.expect(&["reset", "--force", "--state-dir", &path(server)])?;
         let outside = socket(VISITOR[0], PORT)?;
@@ -324,6 +323,7 @@ fn nothing_leaves_while_the_server_is_dead_and_a_new_one_of_its_name_takes_over(
 
         let office = company.hosts[1].address().to_string();
         company.hosts[0].launch(&[WITH_IPV6[0], WITH_IPV6[1], &office])?;
+        company.weft(&format!("peer remove --force {old}"))?;
         wait_ended(&company.hosts[1], Code::VipWithoutOwner)?;
         model.check(&company, &web, "web")
     })
@@ -384,78 +384,5 @@ fn ports_that_cannot_be_published_are_refused_and_change_nothing() -> Result<()>
         wait_greeting(web.netns(), socket(VISITOR[0], PORT)?, by_server)?;
         let mut hosts = company.hosts.iter();
         hosts.try_for_each(|host| kernel::check_saved_ruleset(host.netns()))
-    })
-}
-
-/// The containers only sleep. The test puts a server into the network namespace of each.
-const COMPOSE_FILE: &str = "services:
-  proxy: &service {image: busybox, command: sleep 1000, stop_signal: SIGKILL}
-  smtp: *service
-  game: *service
-networks:
-  default: {driver: weft, ipam: {driver: weft}}";
-
-fn namespace_of(machine: &Machine, service: &str) -> Result<Netns> {
-    let label = format!("label=com.docker.compose.service={service}");
-    let script = format!(
-        "set -e; mkdir -p /run/netns; touch /run/netns/{service}
-         key=$(docker inspect -f '{{{{.NetworkSettings.SandboxKey}}}}' $(docker ps -qf {label}))
-         mount --bind $key /run/netns/{service}"
-    );
-    shell(machine, &script)?;
-    machine.netns(service)
-}
-
-#[test]
-fn the_guide_gives_docker_containers_in_an_office_their_visitors_addresses() -> Result<()> {
-    let steps = page::section("docs/rented-server.md", "# A rented server")?;
-    scenario(|fabric| {
-        let mut dockers = Vec::new();
-        let hosts = [
-            fabric.host_on("vps", &[0])?,
-            fabric.host_on("office1", &[1])?,
-            fabric.host_on("visitor", &[2])?,
-        ];
-        let wan = Wan::new(fabric, &hosts)?;
-        wan.set_edge(0, Edge::OneToOne)?;
-        wan.set_edge(2, Edge::Public)?;
-        let public = wan.public_address(&hosts[0]);
-        let [vps, office, visitor] = hosts;
-        let machines = [
-            Machine::start(fabric, vps)?,
-            Machine::start(fabric, office)?,
-        ];
-        for machine in &machines {
-            machine.shell("cp weft weft-docker /usr/local/bin")?;
-        }
-        let office = &machines[1];
-        dockers.push(InstalledDocker::start(fabric, office)?);
-        office.shell(&format!("echo {public} vps.example.org >> /etc/hosts"))?;
-        office
-            .run("cat > /root/compose.yaml", COMPOSE_FILE)?
-            .success("copying compose.yaml")?;
-        steps.iter().try_for_each(|step| step.follow(&machines))?;
-
-        let _outside = Greeter::start(visitor.netns(), "outside")?;
-        for (service, port) in [("proxy", 443), ("smtp", 25), ("game", 27_017)] {
-            let inside = namespace_of(office, service)?;
-            let _server = Greeter::start_on(&inside, service, port)?;
-            let expected = Greeting {
-                server: service.to_owned(),
-                client: visitor.address().into(),
-            };
-            deadline::until_true(&format!("{service} sees its visitor"), SOON, || {
-                let said = if service == "game" {
-                    ask(visitor.netns(), 0, (public, port))?
-                } else {
-                    visit(visitor.netns(), (public, port))?
-                };
-                Ok(said.is_ok_and(|said| said == expected))
-            })?;
-            wait_greeting(&inside, (visitor.address(), PORT), |said| {
-                said.client == public
-            })?;
-        }
-        Ok(())
     })
 }
