@@ -202,6 +202,7 @@ fn crates_depend_only_on_the_allowed_crates() -> Result<()> {
         ("weft-mac", &[]),
         ("weft-problem", &[]),
         ("weft-program", &[]),
+        ("weft-routing", &[]),
         ("weft-schema", &[]),
         (
             "weft-fastpath",
