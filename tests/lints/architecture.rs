@@ -246,7 +246,7 @@ fn crates_depend_only_on_the_allowed_crates() -> Result<()> {
         ("weft-cni", &["weft-api"]),
         (
             "weft-docker",
-            &["weft-api", "weft-nftables", "weft-program"],
+            &["weft-api", "weft-nftables", "weft-program", "weft-routing"],
         ),
         (
             "weft-kube",

@@ -8,7 +8,7 @@ use regex::Regex;
 
 /// The top-level modules of each crate that is divided by feature, lowest first. A module may
 /// import only those before it.
-const LAYERS: [(&str, &str); 2] = [
+const LAYERS: [(&str, &str); 4] = [
     (
         "router/src",
         "io config api reconcile peers containers policy vip routes entries status store discovery \
@@ -18,6 +18,16 @@ const LAYERS: [(&str, &str); 2] = [
         "fastpath/src",
         "MacAddr error problem checksum uplink names pipeline marking ruleset tracked io routing \
          drops multicast vxlan link native nat vip subnets policy firewall host kernel",
+    ),
+    (
+        "cni/docker/src",
+        "ids pool health link routing messages networks dns sandbox members predecessors listed \
+         inspected driver io main",
+    ),
+    (
+        "cni/docker/src/io",
+        "sys engine netlink netns store docker interface further routing gateway resolver sandbox \
+         host members heartbeat reconcile server",
     ),
 ];
 
@@ -90,7 +100,16 @@ fn features_import_only_those_below_them() -> Result<()> {
             }
             let own =
                 rank(&module).with_context(|| format!("add {directory}/{module} to LAYERS"))?;
-            for item in root_items(&std::fs::read_to_string(&file)?, path.iter().count())? {
+            let depth = path.iter().count();
+            let mut text = std::fs::read_to_string(&file)?;
+            // Within a directory of a crate, only the imports of its own modules count.
+            if let Some((_, own)) = directory.split_once("/src/") {
+                let root = "super::".repeat(depth);
+                text = text
+                    .replace(&format!("crate::{own}::"), &root)
+                    .replace("crate::", "");
+            }
+            for item in root_items(&text, depth)? {
                 // An item that the root re-exports has no rank: it would hide where the import
                 // points.
                 if rank(&item).is_none_or(|imported| imported > own) {

@@ -11,13 +11,10 @@
 //! none do. So a restricted query goes to the router's server instead, which refuses it, or asks
 //! only the resolvers that are allowed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
-use ipnet::IpNet;
 use weft_api::DnsVerdict;
-
-use crate::sandboxes::Link;
 
 /// The length of the header of a DNS message, in bytes.
 const HEADER: usize = 12;
@@ -31,8 +28,8 @@ const SERVFAIL: u8 = 2;
 pub(crate) struct Resolver {
     /// Whether the router has a DNS server. If not, the container gets no stub resolver.
     pub(crate) is_enabled: bool,
-    /// The container's addresses on Weft's networks, by the short IDs of its endpoints.
-    pub(crate) addresses: BTreeMap<String, Ipv4Addr>,
+    /// The container's addresses on Weft's networks.
+    pub(crate) addresses: Vec<Ipv4Addr>,
     /// Whether it has DNS servers of its own, so that Docker asks none of the host's.
     pub(crate) has_servers: bool,
     /// The aliases of its links, which only Docker knows.
@@ -53,17 +50,6 @@ pub(crate) enum Next {
 }
 
 impl Resolver {
-    /// Returns the value of [`Self::addresses`] for a container with these interfaces.
-    pub(crate) fn addresses_of<'a>(
-        links: impl IntoIterator<Item = &'a Link>,
-    ) -> BTreeMap<String, Ipv4Addr> {
-        let entry = |link: &Link| match link.addresses.first()? {
-            IpNet::V4(address) => Some((link.endpoint.clone(), address.addr())),
-            IpNet::V6(_) => None,
-        };
-        links.into_iter().filter_map(entry).collect()
-    }
-
     /// Whether a query asks for the alias of a link, which hides a container of that name.
     pub(crate) fn is_for_link(&self, query: &[u8]) -> bool {
         self.link_aliases.iter().any(|alias| asks_for(query, alias))

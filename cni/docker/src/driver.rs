@@ -15,24 +15,22 @@
 mod address;
 mod endpoint;
 
-use std::net::Ipv4Addr;
 use std::ops::DerefMut;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use ipnet::{IpNet, Ipv4Net};
+use ipnet::IpNet;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use weft_api::{
-    ApiError, DNS_ADDRESS, DOCKER_NETNS, DockerAttach, DockerHost, ErrorCode, Request, Response,
-    StoppedContainer,
+    ApiError, DockerAttach, DockerHost, ErrorCode, Request, Response, StoppedContainer,
 };
 
+use crate::ids::short;
 use crate::messages::{CreateNetwork, DeleteNetwork, NetworkPool, ReleasePool, RequestPool};
 use crate::networks::Network;
 use crate::pool::{ANY_SUBNET, Pool, PoolUse};
-use crate::routing::Tracker;
-use crate::sandboxes::{Link, Sandboxes, Setup};
+use crate::sandbox::Sandboxes;
 use address::{release_address, request_address};
 pub(crate) use endpoint::registration;
 use endpoint::{create_endpoint, delete_endpoint, join, leave};
@@ -49,14 +47,6 @@ const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long the router may take to allocate an address, in milliseconds.
 const ADDRESS_TIMEOUT_MS: u64 = 10_000;
-
-/// Where a container sends through its Weft interface, besides the range, and not to its default
-/// gateway: multicast, broadcast and the router's DNS server.
-pub(crate) const ON_LINK_ROUTES: [Ipv4Net; 3] = [
-    Ipv4Net::new_assert(Ipv4Addr::new(224, 0, 0, 0), 4),
-    Ipv4Net::new_assert(Ipv4Addr::BROADCAST, 32),
-    Ipv4Net::new_assert(DNS_ADDRESS, 32),
-];
 
 /// A response to Docker, or an error message that Docker shows to the user.
 type Answer = Result<Value, String>;
@@ -89,28 +79,19 @@ pub(crate) trait System {
     /// Creates Docker's gateway bridge if Docker cannot. If that fails too, Docker says why.
     fn provide_gateway_bridge(&self);
 
-    /// Lets Docker add an interface to a sandbox that has another in its subnet.
-    fn make_room(&self, sandbox: &str, link: &Link) -> Result<(), String>;
-
     /// Returns the paths at which a sandbox may be found, its key first.
     fn paths(&self, sandbox: &str) -> Vec<PathBuf>;
 
-    /// Reads or changes the record of the containers' connections. `work` also gets the time.
-    fn track<T>(&self, work: impl FnOnce(&mut Tracker, Instant) -> T) -> T;
+    /// Reads or changes the store of sandboxes. `work` also gets the time.
+    fn sandboxes<T>(&self, work: impl FnOnce(&mut Sandboxes, Instant) -> T) -> T;
 
-    /// Sets up a sandbox that exists.
-    fn set_up(&self, sandbox: &str, setup: &Setup) -> Result<(), String>;
-
-    /// Sets up a sandbox in the background when it appears, as [`Self::sandboxes`] then says.
-    fn set_up_later(&self, sandbox: &str) -> Result<(), String>;
+    /// Brings a sandbox that exists into its desired state at once.
+    fn converge(&self, sandbox: &str) -> Result<(), String>;
 
     fn random(&self) -> u64;
 
     /// Returns the record of the networks' pools, which all requests share.
     fn pools(&self) -> impl DerefMut<Target = PoolUse>;
-
-    /// Returns the record of new endpoints, which all requests share.
-    fn sandboxes(&self) -> impl DerefMut<Target = Sandboxes>;
 }
 
 /// Handles a request; `None` if the method is unknown.
@@ -237,24 +218,6 @@ fn docker_host(system: &impl System, timeout: Duration) -> Result<DockerHost, St
         Ok(_) => Err(unexpected()),
         Err(error) => Err(message(error)),
     }
-}
-
-/// Returns the ID under which the router stores an attachment and its address lease. The ID is
-/// based on the MAC address, because Docker passes the endpoint ID to the network driver but not to
-/// the IPAM driver.
-pub(crate) fn attachment_id(mac: &str) -> String {
-    format!("docker-{mac}")
-}
-
-/// Returns a placeholder that the router stores instead of a namespace path for a Docker endpoint.
-/// The router shows the placeholder in its status and uses it to look up the attachment.
-pub(crate) fn netns(endpoint: &str) -> String {
-    format!("{DOCKER_NETNS}{}", short(endpoint))
-}
-
-/// The 12-character short form of an ID, as Docker displays it.
-pub(crate) fn short(id: &str) -> &str {
-    id.get(..12).unwrap_or(id)
 }
 
 /// Whether the router is down or not ready, so that a later attempt may succeed.

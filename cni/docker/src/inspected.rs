@@ -2,7 +2,6 @@
 //! what its sandbox needs.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 use std::time::Instant;
 
 use weft_api::{
@@ -10,12 +9,12 @@ use weft_api::{
     best_name_first,
 };
 
-use crate::dns::Resolver;
-use crate::driver::short;
+use crate::ids::short;
+use crate::link::{self, Link, Placement};
 use crate::members::{Container, Neighbours};
 use crate::networks::Networks;
-use crate::routing::{self, Connections};
-use crate::sandboxes::{Link, Setup};
+use crate::routing::Connections;
+use crate::sandbox::{Described, Details};
 
 /// A container that Docker has described.
 pub(crate) struct Inspected {
@@ -39,37 +38,6 @@ struct Endpoint {
     names: RuntimeNames,
     /// With the health yet to be filled in.
     registration: Registration,
-}
-
-/// A running container's network namespace.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Sandbox {
-    /// The id of the container's first attachment.
-    pub(crate) id: String,
-    /// Where the namespace may be found.
-    pub(crate) paths: [PathBuf; 2],
-    pub(crate) links: Vec<Link>,
-    pub(crate) connections: Connections,
-    /// With its restrictions yet to be filled in.
-    pub(crate) resolver: Resolver,
-    is_internal: bool,
-}
-
-impl Sandbox {
-    /// Returns the desired state. `restricted` has the ids of the attachments whose queries a
-    /// policy restricts.
-    pub(crate) fn setup(&self, restricted: &BTreeSet<String>) -> Setup {
-        let resolver = Resolver {
-            is_restricted: Some(self.is_internal || restricted.contains(&self.id)),
-            ..self.resolver.clone()
-        };
-        // Docker has configured a container's only interface, or the plugin did while it had more.
-        let links = Some(&self.links).filter(|links| links.len() > 1);
-        Setup {
-            links: links.cloned().unwrap_or_default(),
-            resolver: Some(resolver),
-        }
-    }
 }
 
 impl Inspected {
@@ -238,46 +206,42 @@ impl Inspected {
         }
     }
 
-    /// Returns the container's sandbox, and adds its findings to a heartbeat.
-    pub(crate) fn report(
-        &self,
-        neighbours: &Neighbours<'_>,
-        has_dns: bool,
-        heartbeat: &mut DockerHeartbeat,
-    ) -> Option<Sandbox> {
+    /// Describes the container's sandbox; `None` if it has no attachment.
+    pub(crate) fn describe(&self, neighbours: &Neighbours<'_>, has_dns: bool) -> Option<Described> {
         let first = self.endpoints.first()?;
-        let attachments = self.endpoints.iter().map(|one| &one.attachment);
-        let links = Vec::from_iter(attachments.map(Link::of));
-        let resolver = Resolver {
-            is_enabled: has_dns,
-            addresses: Resolver::addresses_of(&links),
-            has_servers: self.container.has_dns_servers(),
-            link_aliases: self.container.link_aliases(neighbours),
-            is_restricted: None,
-        };
-        let sandbox = Sandbox {
-            id: first.attachment.id.clone(),
-            paths: self.container.netns_paths(),
-            links,
-            resolver,
+        let [key, process] = self.container.netns_paths();
+        Some(Described {
+            key,
             connections: self.connections(neighbours.networks),
-            is_internal: first.registration.is_internal,
-        };
+            has_dns,
+            has_dns_servers: self.container.has_dns_servers(),
+            details: Details {
+                id: first.attachment.id.clone(),
+                process,
+                is_internal: first.registration.is_internal,
+                link_aliases: self.container.link_aliases(neighbours),
+            },
+        })
+    }
+
+    /// Adds the container's findings to a heartbeat.
+    pub(crate) fn report(&self, neighbours: &Neighbours<'_>, heartbeat: &mut DockerHeartbeat) {
         self.report_options(neighbours, heartbeat);
         let ports = self.container.published_ports();
-        if !ports.is_empty() {
-            heartbeat.ports.insert(sandbox.id.clone(), ports);
+        if let Some(first) = self.endpoints.first().filter(|_| !ports.is_empty()) {
+            heartbeat.ports.insert(first.attachment.id.clone(), ports);
         }
-        Some(sandbox)
     }
 
     fn connections(&self, networks: &Networks) -> Connections {
         let on_weft = self.container.weft_connections(networks).into_iter();
         let endpoints = on_weft.filter_map(|(netns, network)| {
             let mut attachments = self.endpoints.iter().map(|one| &one.attachment);
-            Some(routing::Endpoint {
+            Some(link::Endpoint {
                 link: Link::of(attachments.find(|one| one.netns == netns)?),
                 network: network.clone(),
+                // An earlier run of the plugin may have left it on the host.
+                placement: Placement::Plugin,
             })
         });
         Connections {

@@ -6,11 +6,14 @@ mod gateway;
 pub(crate) mod heartbeat;
 pub(crate) mod host;
 mod interface;
-mod published;
+pub(crate) mod members;
+mod netlink;
+mod netns;
 pub(crate) mod reconcile;
 mod resolver;
-pub(crate) mod routing;
+mod routing;
 mod sandbox;
 pub(crate) mod server;
+mod store;
 #[expect(unsafe_code, reason = "a resource limit")]
 pub(crate) mod sys;

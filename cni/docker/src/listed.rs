@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 use weft_api::DockerContainer;
 
-use crate::driver::netns;
+use crate::ids::netns;
 use crate::networks::Network;
 use crate::predecessors::{Idle, Role};
 

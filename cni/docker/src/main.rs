@@ -3,8 +3,8 @@
 //! ```text
 //!            /run/docker/plugins/weft.sock
 //!  dockerd ──► driver ──► router: allocate an address; create a veth pair; isolate it
-//!     │           └─────► container: interfaces and routes; a stub resolver
-//!     │
+//!     │           └─────► sandbox ──► container: interfaces, routes and a stub resolver
+//!     │                        ▲
 //!     └─ Docker API ──► reconcile ──► router: register names, networks and health; remove
 //!                                             stale attachments; heartbeats
 //! ```
@@ -16,8 +16,10 @@
 mod dns;
 mod driver;
 mod health;
+mod ids;
 mod inspected;
 mod io;
+mod link;
 mod listed;
 mod members;
 mod messages;
@@ -25,7 +27,7 @@ mod networks;
 mod pool;
 mod predecessors;
 mod routing;
-mod sandboxes;
+mod sandbox;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -35,13 +37,14 @@ use clap::Parser;
 use nix::sys::stat::{Mode, umask};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
+use weft_api::DockerHeartbeat;
 use weft_program::{flags, log};
 
 use io::docker::Docker;
-use io::heartbeat::{Findings, send_heartbeats};
+use io::heartbeat::send_heartbeats;
 use io::host::Host;
+use io::members::follow_members;
 use io::reconcile::Reconciler;
-use io::routing::keep_routing;
 use io::server::Server;
 
 /// Docker network and IPAM driver that attaches containers to the local Weft router
@@ -94,15 +97,16 @@ async fn serve(args: Args) -> Result<()> {
         .unwrap_or_default()
         .to_string_lossy()
         .into_owned();
-    let (findings, latest) = watch::channel(Findings::default());
+    let (findings, latest) = watch::channel(DockerHeartbeat::default());
     let result = tokio::select! {
         result = server.serve(host.clone()) => result,
         () = Reconciler::new(docker, host.clone(), driver, findings).run() => Ok(()),
-        result = keep_routing(&host, latest.clone()) => result,
+        result = host.owner.run() => result,
+        () = follow_members(&host) => Ok(()),
         () = send_heartbeats(&host, latest) => Ok(()),
         _ = terminated.recv() => Ok(()),
         _ = interrupted.recv() => Ok(()),
     };
-    host.resolvers.stop();
+    host.owner.stop();
     result
 }

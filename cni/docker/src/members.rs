@@ -20,8 +20,8 @@ use weft_api::{
 };
 use weft_nftables::protocol::{TCP, UDP};
 
-use crate::driver::{netns, short};
 use crate::health::{State, Stop};
+use crate::ids::{netns, short};
 use crate::networks::Networks;
 use crate::routing::Port;
 pub(crate) use image::Image;
@@ -269,7 +269,7 @@ impl Container {
             .find(|(_, one)| netns(&one.endpoint) == endpoint)
     }
 
-    /// Whether `endpoint`, a placeholder from `driver::netns`, has a static address.
+    /// Whether `endpoint`, a placeholder from `ids::netns`, has a static address.
     pub(crate) fn has_static_address(&self, endpoint: &str) -> bool {
         self.connection(endpoint)
             .and_then(|(_, connection)| connection.requested.as_ref())

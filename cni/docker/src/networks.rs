@@ -10,7 +10,7 @@ use ipnet::Ipv4Net;
 use serde::Deserialize;
 use weft_api::{DockerHost, DockerNetwork, network_name};
 
-use crate::driver::{netns, short};
+use crate::ids::{netns, short};
 use crate::pool::ANY_SUBNET;
 
 /// A network in the Docker API.

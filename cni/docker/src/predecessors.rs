@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use weft_api::StoppedContainer;
 
-use crate::driver::short;
+use crate::ids::short;
 use crate::members::{NUMBER, PROJECT, SERVICE};
 
 /// How long a container can be replaced after it has ended or has been removed.

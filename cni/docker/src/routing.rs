@@ -5,52 +5,44 @@
 //! several Weft interfaces therefore gets a host route for each member of its further networks:
 //!
 //! ```text
-//! ip rule add priority 98 from 10.32.0.9 lookup T            # for each interface
-//! ip route add 10.32.0.0/12 dev eth1 table T                 # also multicast, and the DNS server
+//! ip route add 10.32.0.0/12 dev eth1 table T                 # for each interface; also multicast
 //!
-//! ip rule add priority 99 lookup 6783
 //! ip route add 10.40.0.7 dev eth1 table 6783                 # a member of that network
 //! ip route add 10.32.0.0/12 dev eth0 table 6783 metric 1024  # all others; also multicast
 //! ip route add 10.32.0.0/12 dev eth1 table 6783 metric 1025  # if the first interface goes
 //! ```
 //!
-//! The first rule keeps a connection on the interface that has its address, as anti-spoofing
-//! demands. A member whose route is late is reached from the first interface, which its network
-//! admits too. The main table is left to Docker, which adds no interface whose subnet has a route
-//! there. The number of the table `T` is the interface's IPv4 address.
+//! `rules.rs` says what leads to these tables. A member whose route is late is reached from the
+//! first interface, which its network admits too. The number of the table `T` is the interface's
+//! IPv4 address.
+//!
+//! Each interface has its subnet in the main table too, because firewall scripts look there. But
+//! Docker adds no interface whose subnet has a route in that table, so those routes make way while
+//! one is awaited.
 
-pub(crate) mod published;
+mod members;
+mod published;
 mod replies;
-mod tracker;
+mod rules;
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr};
-use std::path::PathBuf;
+use std::fmt;
+use std::net::IpAddr;
+use std::sync::Arc;
 
 use ipnet::IpNet;
-use weft_api::{DockerMembers, DockerNetwork, ReplyRoute};
+use weft_api::DockerMembers;
+use weft_routing::{MAIN_TABLE, Route, RoutingRule};
 
-use crate::driver::ON_LINK_ROUTES;
-use crate::sandboxes::Link;
+use crate::link::{Endpoint, Link, ON_LINK_ROUTES, Placement};
+pub(crate) use members::changed_members;
 pub(crate) use replies::Port;
-pub(crate) use tracker::Tracker;
 
-/// The priorities of the rules.
-const FROM_ADDRESS: u32 = 98;
-const TO_MEMBER: u32 = 99;
 /// The table with the host routes.
 const MEMBERS: u32 = 6783;
 /// IPv6 gives this metric to a route without one.
 const METRIC: u32 = 1024;
-/// The lowest number of an interface's table. A container's own tables have small numbers.
-const OWN_TABLES: u32 = Ipv4Addr::new(1, 0, 0, 0).to_bits();
-
-/// A container's interface, and its network.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Endpoint {
-    pub(crate) link: Link,
-    pub(crate) network: DockerNetwork,
-}
 
 /// What Docker says of a container's connections.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -63,246 +55,221 @@ pub(crate) struct Connections {
     pub(crate) ids: BTreeSet<String>,
 }
 
-/// The desired state of a container's network namespace.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+/// The desired routing of a container's network namespace.
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Desired {
-    /// Where the namespace may be found.
-    pub(crate) paths: Vec<PathBuf>,
     /// The endpoints are ordered by [`Endpoint::rank`].
     pub(crate) connections: Connections,
-    /// The members of the further networks, each with the position of its endpoint.
-    members: BTreeMap<IpAddr, usize>,
-    /// Whether no member is missing. Otherwise the host routes in the kernel stay.
-    has_all_members: bool,
-    /// Its addresses to which `weft publish` forwards.
-    published: BTreeMap<IpAddr, ReplyRoute>,
-}
-
-/// A route without a next hop.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Route {
-    pub(crate) table: u32,
-    pub(crate) destination: IpNet,
-    pub(crate) metric: u32,
-    pub(crate) ifindex: u32,
-}
-
-/// A rule that leads to a table.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Rule {
-    pub(crate) priority: u32,
-    /// It has the length 0 in a rule for all sources of its IP version.
-    pub(crate) source: IpNet,
-    pub(crate) table: u32,
-}
-
-/// A set of routes and rules.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Routing {
-    pub(crate) routes: BTreeSet<Route>,
-    pub(crate) rules: BTreeSet<Rule>,
+    /// What the router has last said. All containers share it.
+    pub(crate) members: Arc<DockerMembers>,
 }
 
 /// What a namespace has.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Observed {
     /// The ifindex of each address on an interface that is up.
     pub(crate) addresses: BTreeMap<IpAddr, u32>,
     /// The ifindex of the main table's default route for IPv4.
     pub(crate) default_route: Option<u32>,
-    /// The rules and the routes without a next hop, of all programs.
-    pub(crate) routing: Routing,
+    /// The unicast routes of all programs.
+    pub(crate) routes: BTreeSet<Route>,
+    /// The rules of all programs, in the kernel's order.
+    pub(crate) rules: Vec<RoutingRule>,
 }
 
-/// The difference between the desired and the observed routing. The additions go first.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Plan {
-    pub(crate) add: Routing,
-    pub(crate) remove: Routing,
+/// A change of a namespace's routing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Step {
+    /// The kernel puts the rule behind all others of its priority.
+    AddRule(RoutingRule),
+    /// It replaces a route with the same table, destination and metric.
+    AddRoute(Route),
+    RemoveRoute(Route),
+    /// The kernel removes the first of several equal rules.
+    RemoveRule(RoutingRule),
 }
 
-impl Endpoint {
-    /// Returns the key of Docker's order: by the network's name, and the internal ones last.
-    pub(crate) fn rank(&self) -> (bool, String) {
-        (self.network.is_internal, self.network.name.clone())
-    }
-}
-
-impl Rule {
-    /// Returns the rule for the host routes of the IP version of `range`.
-    fn to_members(range: IpNet) -> Self {
-        Self {
-            priority: TO_MEMBER,
-            source: IpNet::new_assert(range.addr(), 0).trunc(),
-            table: MEMBERS,
-        }
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (verb, route) = match self {
+            Self::AddRule(rule) => return write!(f, "add the {rule}"),
+            Self::RemoveRule(rule) => return write!(f, "remove the {rule}"),
+            Self::AddRoute(route) => ("add", route),
+            Self::RemoveRoute(route) => ("remove", route),
+        };
+        let Route {
+            destination, table, ..
+        } = route;
+        write!(f, "{verb} the route to {destination} in table {table}")
     }
 }
 
 impl Observed {
-    fn ifindex(&self, link: &Link) -> Option<u32> {
+    pub(crate) fn ifindex(&self, link: &Link) -> Option<u32> {
         self.addresses.get(&link.addresses.first()?.addr()).copied()
     }
 
-    /// Plans to move the routes for the subnets of `link` out of the table `main`, so that Docker
-    /// accepts it as a further interface.
-    pub(crate) fn plan_vacating(&self, main: u32, link: &Link) -> Plan {
-        let mut plan = Plan::default();
-        for route in &self.routing.routes {
-            let mut subnets = link.addresses.iter().map(IpNet::trunc);
-            // The interfaces of a running container may be from before a change of the range.
-            let overlaps = subnets.any(|subnet| {
-                subnet.contains(&route.destination) || route.destination.contains(&subnet)
-            });
+    /// Returns those of an interface's addresses that it has. A container may turn IPv6 off.
+    fn addresses_of(&self, link: &Link) -> impl Iterator<Item = IpNet> {
+        let all = link.addresses.iter().copied();
+        all.filter(|own| self.addresses.contains_key(&own.addr()))
+    }
+
+    /// Returns the routes of the main table that lead to the subnet of their interface.
+    fn prefix_routes(&self) -> impl Iterator<Item = &Route> {
+        self.routes.iter().filter(|route| {
             let mut own = self.addresses.iter();
-            let is_prefix_route = own.any(|(address, ifindex)| {
-                *ifindex == route.ifindex && route.destination.contains(address)
-            });
-            if route.table == main && overlaps && is_prefix_route {
-                plan.remove.routes.insert(*route);
-                plan.add.rules.insert(Rule::to_members(route.destination));
-                plan.add.routes.insert(Route {
-                    table: MEMBERS,
-                    metric: route.ifindex.saturating_add(2 * METRIC),
-                    ..*route
-                });
-            }
-        }
-        plan
+            route.table == MAIN_TABLE
+                && route.gateway.is_none()
+                && own.any(|(address, ifindex)| {
+                    Some(*ifindex) == route.ifindex && route.destination.contains(address)
+                })
+        })
     }
 }
 
+/// Returns a route without a next hop.
+fn on_link(table: u32, destination: IpNet, metric: u32, ifindex: u32) -> Route {
+    Route {
+        table,
+        destination,
+        metric,
+        ifindex: Some(ifindex),
+        has_link_scope: destination.addr().is_ipv4(),
+        ..Route::default()
+    }
+}
+
+/// Returns a metric that no other interface has, and that loses to those of Docker's routes.
+fn last_resort(ifindex: u32) -> u32 {
+    ifindex.saturating_add(2 * METRIC)
+}
+
+/// Returns the number of an interface's own table.
+fn table_of(link: &Link) -> Option<u32> {
+    Some(link.ipv4()?.addr().to_bits())
+}
+
 impl Desired {
-    fn new(
-        paths: Vec<PathBuf>,
-        mut connections: Connections,
-        known: Option<&DockerMembers>,
-    ) -> Self {
-        let endpoints = &mut connections.endpoints;
-        endpoints.sort_by_key(Endpoint::rank);
-        let has_several = endpoints.len() > 1;
-        let shared = endpoints.iter().position(|one| !one.network.is_private);
-
-        let mut members = BTreeMap::new();
-        let networks = known.filter(|_| has_several).map(|known| &known.networks);
-        for (name, network) in networks.into_iter().flatten() {
-            let own = endpoints.iter().position(|one| one.network.name == *name);
-            let position = own.or(shared.filter(|_| !network.is_private));
-            if let Some(further @ 1..) = position {
-                members.extend(network.addresses.iter().map(|one| (*one, further)));
-            }
-        }
-        let own = endpoints.iter().flat_map(|own| &own.link.addresses);
-        let published = own.filter_map(|own| {
-            let route = known?.published.get(&own.addr())?;
-            Some((own.addr(), route.clone()))
-        });
-        Self {
-            published: published.collect(),
-            has_all_members: !has_several || known.is_some_and(|known| known.is_complete),
-            paths,
-            connections,
-            members,
-        }
-    }
-
-    fn links(&self) -> impl Iterator<Item = &Link> {
-        self.connections.endpoints.iter().map(|one| &one.link)
-    }
-
-    /// Whether the namespace is the container's, or the container has left Weft.
-    pub(crate) fn applies_to(&self, found: &Observed) -> bool {
-        self.connections.endpoints.is_empty()
-            || self.links().any(|link| found.ifindex(link).is_some())
+    pub(crate) fn links(&self) -> impl Iterator<Item = &Link> {
+        let endpoints = self.connections.endpoints.iter();
+        endpoints.map(|endpoint| &endpoint.link)
     }
 
     /// Whether all addresses are there, and the default route if there is to be one. Docker turns
     /// IPv6 off in a new namespace, so a further interface may get that address again later.
     pub(crate) fn is_ready(&self, found: &Observed) -> bool {
-        let mut networks = self.connections.endpoints.iter().map(|one| &one.network);
+        let mut endpoints = self.connections.endpoints.iter();
         let mut addresses = self.links().flat_map(|link| &link.addresses);
         addresses.all(|own| found.addresses.contains_key(&own.addr()))
-            && (found.default_route.is_some() || networks.all(|one| one.is_internal))
+            && (found.default_route.is_some()
+                || endpoints.all(|endpoint| endpoint.network.is_internal))
     }
 
-    /// Plans the routing of the interfaces that exist.
-    pub(crate) fn plan(&self, found: &Observed) -> Plan {
-        let Routing { routes, rules } = &found.routing;
-        let had_several = rules.iter().any(|rule| rule.table == MEMBERS);
-        if self.links().count() < 2 && !had_several {
-            return Plan::default();
+    /// Whether the container needs Weft's rules: it has or has had several Weft interfaces, or is
+    /// about to get one beside an interface that no scan has described yet.
+    pub(crate) fn has_several(&self, found: &Observed) -> bool {
+        let endpoints = self.connections.endpoints.iter();
+        let further = endpoints.filter(|endpoint| endpoint.placement == Placement::Plugin);
+        let mut further = further.filter_map(|endpoint| found.ifindex(&endpoint.link));
+        let has_subnet = |index| {
+            found
+                .prefix_routes()
+                .any(|route| route.ifindex == Some(index))
+        };
+        self.links().count() > 1
+            || found.rules.iter().any(|rule| rule.table == MEMBERS)
+            || found.routes.iter().any(|route| route.table == MEMBERS)
+            || !further.all(has_subnet)
+            || self.obstacles(found).next().is_some()
+    }
+
+    /// Plans the routing of the interfaces that exist, in an order that leaves no connection
+    /// without its route.
+    pub(crate) fn plan(&self, found: &Observed) -> Vec<Step> {
+        let mut steps = self.plan_published(found);
+        if self.connections.endpoints.is_empty() || !self.has_several(found) {
+            return steps;
         }
 
-        let wanted = self.routing(found);
-        // The routes of any other interface end with it.
         let known = BTreeSet::from_iter(self.links().filter_map(|link| found.ifindex(link)));
-        let mut stale = routes - &wanted.routes;
-        stale.retain(|route| {
-            let address = route.destination.addr();
-            let may_be_member = !self.has_all_members
-                && route.destination == IpNet::from(address)
-                && !self.members.contains_key(&address);
-            route.table == MEMBERS && known.contains(&route.ifindex) && !may_be_member
+        let wanted = self.routes(found, &known);
+        let mut missing = Vec::from_iter(wanted.difference(&found.routes).copied());
+        // A member's route must not divert the connections that another address has with it.
+        missing.sort_by_key(|route| Reverse(route.table));
+        // The routes of any other interface end with it.
+        let stale = found.routes.difference(&wanted).filter(|route| {
+            let may_be_member = !self.knows_all_members()
+                && route.destination.prefix_len() == route.destination.max_prefix_len()
+                && self.position_of(route.destination.addr()).is_none();
+            let is_known = route.ifindex.is_some_and(|index| known.contains(&index));
+            route.table == MEMBERS && is_known && !may_be_member
         });
-        let orphans = rules.iter().filter(|rule| {
-            rule.priority == FROM_ADDRESS
-                && rule.table >= OWN_TABLES
-                && !found.addresses.contains_key(&rule.source.addr())
-        });
-        Plan {
-            add: Routing {
-                routes: &wanted.routes - routes,
-                rules: &wanted.rules - rules,
-            },
-            remove: Routing {
-                routes: stale,
-                rules: orphans.copied().collect(),
-            },
-        }
+        let removed = stale.chain(self.obstacles(found)).copied();
+
+        let (new_rules, old_rules) = self.plan_rules(found);
+        steps.extend(new_rules.into_iter().map(Step::AddRule));
+        steps.extend(missing.into_iter().map(Step::AddRoute));
+        steps.extend(removed.map(Step::RemoveRoute));
+        steps.extend(old_rules.into_iter().map(Step::RemoveRule));
+        steps
     }
 
-    fn routing(&self, found: &Observed) -> Routing {
-        let mut routing = Routing::default();
-        for ((position, link), metric) in self.links().enumerate().zip(METRIC..) {
-            let (Some(ifindex), Some(IpNet::V4(ipv4))) =
-                (found.ifindex(link), link.addresses.first())
-            else {
+    /// Returns the interfaces that Docker has yet to add.
+    pub(crate) fn awaited(&self, found: &Observed) -> impl Iterator<Item = &Link> {
+        let endpoints = self.connections.endpoints.iter();
+        let awaited = endpoints.filter(|endpoint| endpoint.placement == Placement::Awaited);
+        let links = awaited.map(|endpoint| &endpoint.link);
+        links.filter(|link| found.ifindex(link).is_none())
+    }
+
+    /// Returns the routes of the main table for which Docker would refuse an awaited interface.
+    fn obstacles<'a>(&'a self, found: &'a Observed) -> impl Iterator<Item = &'a Route> {
+        found.prefix_routes().filter(|route| {
+            let mut addresses = self.awaited(found).flat_map(|link| &link.addresses);
+            // The interfaces of a running container may be from before a change of the range.
+            let overlaps = addresses.any(|own| {
+                own.contains(&route.destination) || route.destination.contains(&own.addr())
+            });
+            // Docker ignores a default route.
+            overlaps && route.destination.prefix_len() > 0
+        })
+    }
+
+    /// Returns the routes that Weft wants. `known` has the ifindex of each endpoint.
+    fn routes(&self, found: &Observed, known: &BTreeSet<u32>) -> BTreeSet<Route> {
+        let mut routes = self.member_routes(found);
+        let is_awaiting = self.awaited(found).next().is_some();
+        for (link, metric) in self.links().zip(METRIC..) {
+            let Some((ifindex, table)) = found.ifindex(link).zip(table_of(link)) else {
                 continue;
             };
-            let route = |table, destination, metric| Route {
-                table,
-                destination,
-                metric,
-                ifindex,
-            };
-            let table = ipv4.addr().to_bits();
-            // A container may have turned IPv6 off.
-            let mut subnets = link.addresses.clone();
-            subnets.retain(|own| found.addresses.contains_key(&own.addr()));
-
-            for own in &subnets {
-                routing.rules.insert(Rule::to_members(*own));
-                routing.rules.insert(Rule {
-                    priority: FROM_ADDRESS,
-                    source: own.addr().into(),
-                    table,
+            let subnets = found.addresses_of(link).map(|own| own.trunc());
+            for destination in subnets.chain(ON_LINK_ROUTES.map(IpNet::V4)) {
+                routes.insert(on_link(table, destination, METRIC, ifindex));
+                routes.insert(on_link(MEMBERS, destination, metric, ifindex));
+            }
+            for own in found.addresses_of(link).filter(|_| !is_awaiting) {
+                let is_there = found.prefix_routes().any(|route| {
+                    route.ifindex == Some(ifindex) && route.destination == own.trunc()
                 });
-            }
-            let on_link = subnets.iter().map(IpNet::trunc);
-            for destination in on_link.chain(ON_LINK_ROUTES.map(IpNet::V4)) {
-                routing.routes.insert(route(table, destination, METRIC));
-                routing.routes.insert(route(MEMBERS, destination, metric));
-            }
-            for (member, at) in &self.members {
-                if *at == position && subnets.iter().any(|own| own.contains(member)) {
-                    let destination = IpNet::from(*member);
-                    routing.routes.insert(route(MEMBERS, destination, METRIC));
+                if !is_there {
+                    routes.insert(Route {
+                        source: Some(own.addr()).filter(IpAddr::is_ipv4),
+                        ..on_link(MAIN_TABLE, own.trunc(), last_resort(ifindex), ifindex)
+                    });
                 }
             }
         }
-        routing
+        for route in self.obstacles(found) {
+            if let Some(ifindex) = route.ifindex.filter(|index| !known.contains(index)) {
+                let metric = last_resort(ifindex);
+                routes.insert(on_link(MEMBERS, route.destination, metric, ifindex));
+            }
+        }
+        routes
     }
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -129,6 +129,10 @@ pub struct DockerHeartbeat {
     pub saved_networks: Option<BTreeMap<String, DockerNetwork>>,
     /// The ids of the attachments whose containers the plugin could not give a stub resolver.
     pub without_dns: BTreeSet<String>,
+    /// Why the plugin cannot set up the interfaces, the routes or the NAT in a container, by the id
+    /// of the attachment.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub sandbox_failures: BTreeMap<String, String>,
     /// The names that Docker has accepted and DNS cannot serve, by the id of the attachment.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unusable_names: BTreeMap<String, BTreeSet<String>>,

@@ -174,8 +174,8 @@ impl DockerPlugin {
         })
     }
 
-    /// Reports the containers with options that do not work, with names that DNS cannot serve, or
-    /// with a static address that may be allocated.
+    /// Reports the containers with options that do not work, with names that DNS cannot serve, with
+    /// a namespace that cannot be set up, or with a static address that may be allocated.
     pub(crate) fn container_problems(&self, containers: &Containers) -> Vec<Problem> {
         let Some(last) = &self.last else {
             return Vec::new();
@@ -186,6 +186,9 @@ impl DockerPlugin {
                 .iter()
                 .filter_map(|one| unusable_names(last, one)),
         );
+
+        let failures = containers.iter();
+        problems.extend(failures.filter_map(|container| sandbox_failure(last, container)));
 
         let block = containers.settings.range.and_then(weft_ipam::static_block);
         for container in containers.iter() {
@@ -227,6 +230,24 @@ impl DockerPlugin {
              its own; with WEFT_LOG=debug, its log says what has failed",
         ))
     }
+}
+
+/// Reports a container whose network namespace the plugin cannot set up.
+fn sandbox_failure(heartbeat: &DockerHeartbeat, container: &Attachment) -> Option<Problem> {
+    let reason = heartbeat.sandbox_failures.get(&container.key.id)?;
+    let name = container.name();
+    let message = format!(
+        "{name} may miss some of its networks or published ports, because weft-docker cannot set \
+         it up: {reason}"
+    );
+    let remedy = "restart the container; weft-docker must see Docker's mounts, so docker.service \
+                  must have no mount namespace of its own";
+    Some(Problem::warning(
+        Code::DockerOptionIgnored,
+        name,
+        message,
+        remedy,
+    ))
 }
 
 /// Reports the options of containers that do not work on a Weft network.

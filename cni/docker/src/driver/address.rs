@@ -8,9 +8,10 @@ use serde_json::json;
 use weft_api::{DockerHost, ErrorCode, Request, Response, StoppedContainer};
 
 use super::{
-    ADDRESS_TIMEOUT_MS, Answer, COMMAND_TIMEOUT, START_TIMEOUT, System, attachment_id, docker_host,
-    message, unexpected,
+    ADDRESS_TIMEOUT_MS, Answer, COMMAND_TIMEOUT, START_TIMEOUT, System, docker_host, message,
+    unexpected,
 };
+use crate::ids::attachment_id;
 use crate::messages::{ReleaseAddress, RequestAddress};
 use crate::pool::Pool;
 

@@ -1,5 +1,7 @@
 //! Connects a container to a network, and disconnects it.
 
+use std::path::Path;
+
 use ipnet::Ipv4Net;
 use serde_json::{Value, json};
 use weft_api::{
@@ -8,13 +10,14 @@ use weft_api::{
 };
 
 use super::{
-    ADDRESS_TIMEOUT_MS, Answer, COMMAND_TIMEOUT, ON_LINK_ROUTES, START_TIMEOUT, System,
-    attachment_id, docker_host, message, netns, short, unexpected,
+    ADDRESS_TIMEOUT_MS, Answer, COMMAND_TIMEOUT, START_TIMEOUT, System, docker_host, message,
+    unexpected,
 };
+use crate::ids::{attachment_id, netns, short};
+use crate::link::{self, Link, ON_LINK_ROUTES, Placement};
 use crate::messages::{CreateEndpoint, Endpoint};
 use crate::networks::Network;
-use crate::routing;
-use crate::sandboxes::{Joined, Link, NewEndpoint};
+use crate::sandbox::{Created, Joined};
 
 const DNS_PORT: u16 = 53;
 /// Docker's `RouteType` for a route without a next hop.
@@ -26,6 +29,7 @@ pub(super) fn create_endpoint(request: &CreateEndpoint, system: &impl System) ->
     system.pools().handle_endpoint(mac, short(&request.network));
     let mut link = Link {
         endpoint: short(&request.endpoint).to_owned(),
+        attachment: id.clone(),
         mac: mac.clone(),
         addresses: Vec::new(),
     };
@@ -43,11 +47,11 @@ pub(super) fn create_endpoint(request: &CreateEndpoint, system: &impl System) ->
             let ipv6 = addresses.iter().find(|address| address.addr().is_ipv6());
             let ipv6 = ipv6.map(ToString::to_string).unwrap_or_default();
             link.addresses = addresses;
-            system.sandboxes().insert(NewEndpoint {
+            let created = Created {
                 link,
                 has_dns_servers: request.has_dns_servers(),
-                joined: None,
-            });
+            };
+            system.sandboxes(|sandboxes, _| sandboxes.handle_created(created));
             Ok(json!({"Interface": {"AddressIPv6": ipv6}}))
         }
         Err(error) => {
@@ -76,55 +80,53 @@ pub(super) fn join(request: &Endpoint, system: &impl System) -> Answer {
         ));
     }
 
-    let known = system.sandboxes().remove(short(&request.endpoint));
-    let mut endpoint = known.map_or_else(|| recover(&request.endpoint, system), Ok)?;
+    let known = system.sandboxes(|sandboxes, _| sandboxes.created(short(&request.endpoint)));
+    let created = known.map_or_else(|| recover(&request.endpoint, system), Ok)?;
     let described = system.network(&request.network);
     let network = network(&request.network, described.as_ref(), &router);
     if !network.is_internal {
         system.provide_gateway_bridge();
     }
-    let joined = routing::Endpoint {
-        link: endpoint.link.clone(),
+    let sandbox = &request.sandbox;
+    let mut endpoint = link::Endpoint {
+        link: created.link,
         network,
+        placement: Placement::Awaited,
     };
-    isolate(&request.sandbox, &joined, described.is_some(), system)?;
+    isolate(Path::new(sandbox), &endpoint, described.is_some(), system)?;
 
     // Before version 28, Docker creates the namespace of a starting container after all `Join`s.
-    let sandbox = &request.sandbox;
     let address = *endpoint.link.addresses.first().ok_or_else(unexpected)?;
     let has_interface = system.has_subnet_of(sandbox, address);
-    let is_first = system.sandboxes().setup(sandbox).is_none();
-    let is_further = has_interface.is_none() && !is_first;
-    let answer = if is_further {
-        // Without a prefix, Docker 20.10 fails to restore the container after its own restart.
-        json!({"InterfaceName": {"SrcName": "", "DstPrefix": "weft"}})
-    } else if has_interface == Some(true) {
-        system.make_room(sandbox, &endpoint.link)?;
-        interface(&endpoint.link, &[])
-    } else {
-        interface(&endpoint.link, &ON_LINK_ROUTES)
-    };
-    let paths = system.paths(sandbox);
-    let ports = request.container_ports();
-    system.track(|tracker, now| tracker.handle_join(paths, joined, ports, now));
-    endpoint.joined = Some(Joined {
-        sandbox: sandbox.clone(),
-        is_further,
-        has_dns: router.has_dns,
+    let is_first = system.sandboxes(|sandboxes, _| {
+        let mut starting = sandboxes.undescribed(Path::new(sandbox));
+        starting.all(|other| other.id() == endpoint.id())
     });
-    system.sandboxes().insert(endpoint);
-
+    let answer = match has_interface {
+        None if !is_first => {
+            endpoint.placement = Placement::Plugin;
+            // Without a prefix, Docker 20.10 fails to restore the container after its own restart.
+            json!({"InterfaceName": {"SrcName": "", "DstPrefix": "weft"}})
+        }
+        Some(true) => interface(&endpoint.link, &[]),
+        Some(false) | None => interface(&endpoint.link, &ON_LINK_ROUTES),
+    };
+    let joined = Joined {
+        paths: system.paths(sandbox),
+        endpoint,
+        ports: request.container_ports(),
+        has_dns: router.has_dns,
+        has_dns_servers: created.has_dns_servers,
+    };
+    system.sandboxes(|sandboxes, now| sandboxes.handle_join(joined, now));
     if has_interface.is_some() {
-        let setup = system.sandboxes().setup(sandbox).unwrap_or_default();
-        system.set_up(sandbox, &setup)?;
-    } else if is_first {
-        system.set_up_later(sandbox)?;
+        system.converge(sandbox)?;
     }
     Ok(answer)
 }
 
 /// Looks up an endpoint that an earlier run of the plugin has created, or that joins again.
-fn recover(endpoint: &str, system: &impl System) -> Result<NewEndpoint, String> {
+fn recover(endpoint: &str, system: &impl System) -> Result<Created, String> {
     let response = system.send(&Request::DockerAttachments, START_TIMEOUT);
     let Response::Attachments(attachments) = response.map_err(message)? else {
         return Err(unexpected());
@@ -132,10 +134,9 @@ fn recover(endpoint: &str, system: &impl System) -> Result<NewEndpoint, String> 
     let netns = netns(endpoint);
     let found = attachments.iter().find(|one| one.netns == netns);
     let found = found.ok_or("the router has lost the container's interface: start it again")?;
-    Ok(NewEndpoint {
+    Ok(Created {
         link: Link::of(found),
         has_dns_servers: false,
-        joined: None,
     })
 }
 
@@ -155,15 +156,15 @@ fn network(id: &str, described: Option<&Network>, router: &DockerHost) -> Docker
 /// Tells the router an endpoint's network, and the others of its container. For a private one, it
 /// answers once the kernel isolates the endpoint.
 fn isolate(
-    sandbox: &str,
-    endpoint: &routing::Endpoint,
+    sandbox: &Path,
+    endpoint: &link::Endpoint,
     is_described_soon: bool,
     system: &impl System,
 ) -> Result<(), String> {
-    let mut all = system.track(|tracker, _| tracker.endpoints(sandbox));
+    let mut all = system.sandboxes(|sandboxes, _| sandboxes.endpoints(sandbox).to_vec());
     all.retain(|one| one.link.endpoint != endpoint.link.endpoint);
     all.push(endpoint.clone());
-    all.sort_by_key(routing::Endpoint::rank);
+    all.sort_by_key(link::Endpoint::rank);
     let register = |one| system.send(&registration(one, &all), START_TIMEOUT);
     register(endpoint).map_err(message)?;
     let [first, _, ..] = &all[..] else {
@@ -172,26 +173,29 @@ fn isolate(
 
     // All networks must admit the address from which the container reaches a member without a
     // route.
-    let is_undescribed = system.track(|tracker, _| tracker.is_undescribed(first));
+    let is_undescribed = system.sandboxes(|sandboxes, _| {
+        let mut starting = sandboxes.undescribed(sandbox);
+        starting.any(|other| other.id() == first.id())
+    });
     if is_undescribed && !is_described_soon {
         register(first).map_err(message)?;
     }
     // If this fails, the routes are only late.
     let members = system.send(&Request::DockerMembers { known: None }, COMMAND_TIMEOUT);
     if let Ok(Response::DockerMembers(members)) = members {
-        system.track(|tracker, now| tracker.handle_members(members, now));
+        system.sandboxes(|sandboxes, now| sandboxes.handle_members(members, now));
     }
     Ok(())
 }
 
 /// Returns what the router is told of an endpoint until Docker describes its container. That has
 /// `all` these endpoints.
-pub(crate) fn registration(endpoint: &routing::Endpoint, all: &[routing::Endpoint]) -> Request {
+pub(crate) fn registration(endpoint: &link::Endpoint, all: &[link::Endpoint]) -> Request {
     let networks = || all.iter().map(|one| &one.network);
     let names = networks().filter(|_| all.len() > 1);
     let is_private = endpoint.network.is_private;
     Request::Register {
-        id: attachment_id(&endpoint.link.mac),
+        id: endpoint.link.attachment.clone(),
         registration: Registration {
             network: Some(endpoint.network.name.clone()),
             networks: names.map(|one| one.name.clone()).collect(),
@@ -215,8 +219,7 @@ fn interface(link: &Link, routes: &[Ipv4Net]) -> Value {
 /// pair.
 pub(super) fn leave(request: &Endpoint, system: &impl System) -> Value {
     let id = short(&request.endpoint);
-    system.sandboxes().remove(id);
-    system.track(|tracker, now| tracker.handle_leave(id, now));
+    system.sandboxes(|sandboxes, now| sandboxes.handle_leave(id, now));
     json!({})
 }
 

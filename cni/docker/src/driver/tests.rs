@@ -2,10 +2,14 @@
 //! Docker 20.10.
 
 use std::cell::RefCell;
+use std::net::Ipv4Addr;
+use std::path::Path;
 
 use weft_api::DockerNetwork;
 
 use super::*;
+use crate::link::Placement;
+use crate::sandbox::Desired;
 
 /// An endpoint's MAC address and ID, in Docker's format.
 const MAC: &str = "02:42:5d:17:0a:01";
@@ -26,7 +30,6 @@ struct Fake {
     sandboxes: RefCell<Sandboxes>,
     /// Whether a sandbox has an interface; `None` before Docker 28.
     has_interface: Option<bool>,
-    tracker: RefCell<Tracker>,
 }
 
 impl Fake {
@@ -45,7 +48,6 @@ impl Fake {
             pools: RefCell::default(),
             sandboxes: RefCell::default(),
             has_interface: None,
-            tracker: RefCell::default(),
         }
     }
 
@@ -62,6 +64,11 @@ impl Fake {
         self.docker("NetworkDriver.CreateEndpoint", &request);
         let request = json!({"NetworkID": "n1", "EndpointID": id, "SandboxKey": sandbox});
         self.docker("NetworkDriver.Join", &request)["InterfaceName"]["SrcName"].take()
+    }
+
+    fn desired(&self, sandbox: &str) -> Desired {
+        let taken = self.sandboxes(|sandboxes, now| sandboxes.take(Path::new(sandbox), now));
+        taken.unwrap()
     }
 
     /// The requests that the router received since the last call, except those that only read.
@@ -126,26 +133,18 @@ impl System for Fake {
 
     fn provide_gateway_bridge(&self) {}
 
-    fn make_room(&self, _: &str, _: &Link) -> Result<(), String> {
-        Ok(())
-    }
-
     fn paths(&self, sandbox: &str) -> Vec<PathBuf> {
         vec![sandbox.into()]
     }
 
     #[expect(clippy::disallowed_methods, reason = "no test waits")]
-    fn track<T>(&self, work: impl FnOnce(&mut Tracker, Instant) -> T) -> T {
-        work(&mut self.tracker.borrow_mut(), Instant::now())
+    fn sandboxes<T>(&self, work: impl FnOnce(&mut Sandboxes, Instant) -> T) -> T {
+        work(&mut self.sandboxes.borrow_mut(), Instant::now())
     }
 
-    fn set_up(&self, sandbox: &str, _: &Setup) -> Result<(), String> {
+    fn converge(&self, sandbox: &str) -> Result<(), String> {
         let exists = self.has_interface.map(drop);
         exists.ok_or_else(|| format!("{sandbox} does not exist"))
-    }
-
-    fn set_up_later(&self, _: &str) -> Result<(), String> {
-        Ok(())
     }
 
     fn random(&self) -> u64 {
@@ -154,10 +153,6 @@ impl System for Fake {
 
     fn pools(&self) -> impl DerefMut<Target = PoolUse> {
         self.pools.borrow_mut()
-    }
-
-    fn sandboxes(&self) -> impl DerefMut<Target = Sandboxes> {
-        self.sandboxes.borrow_mut()
     }
 }
 
@@ -350,8 +345,9 @@ fn docker_gets_a_further_interface_only_if_the_namespace_exists() {
     assert_eq!(fake.join("front", "web", Value::Null), "wdfront");
     assert_eq!(fake.join("other", "db", Value::Null), "wdother");
     assert_eq!(fake.join("back", "web", Value::Null), "");
-    let further = fake.sandboxes().setup("web").unwrap().links;
-    assert!(further.len() == 1 && further[0].endpoint == "back");
+    let mut further = fake.desired("web").routing.connections.endpoints;
+    further.retain(|endpoint| endpoint.placement == Placement::Plugin);
+    assert!(further.len() == 1 && further[0].id() == "back");
     fake.has_interface = Some(true);
     assert_eq!(fake.join("jail", "db", Value::Null), "wdjail");
 }
@@ -359,7 +355,7 @@ fn docker_gets_a_further_interface_only_if_the_namespace_exists() {
 #[test]
 fn a_starting_container_has_its_own_dns_servers_if_any_of_its_endpoints_says_so() {
     let fake = Fake::new();
-    let resolver = || fake.sandboxes().setup("web").unwrap().resolver.unwrap();
+    let resolver = || fake.desired("web").resolver;
     fake.join("internal", "web", Value::Null);
     assert!(resolver().is_enabled && !resolver().has_servers);
     let servers = json!({"com.docker.network.endpoint.dnsservers": ["192.0.2.9"]});

@@ -9,30 +9,32 @@
 //! Docker adds no interface whose subnet has a route in the main table. Before version 28, it
 //! creates the namespace too late for the plugin to remove that route between two interfaces.
 
-use std::fs::{self, File};
-use std::os::fd::AsRawFd as _;
+use std::fs;
+use std::net::IpAddr;
+use std::os::fd::{AsFd as _, AsRawFd as _};
 
 use anyhow::{Context as _, Result};
 use ipnet::IpNet;
-use nix::ifaddrs::getifaddrs;
 use nix::net::if_::if_nametoindex;
-use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags};
-use rtnetlink::{Handle, LinkUnspec};
+use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_EXCL};
+use rtnetlink::packet_route::RouteNetlinkMessage::{NewAddress, SetLink};
+use rtnetlink::packet_route::address::AddressFlags;
+use rtnetlink::{AddressMessageBuilder, LinkUnspec};
 
-use super::interface::netlink;
-use super::routing::unless_done;
-use crate::sandboxes::Link;
+use super::netlink::{Netlink, unless_done};
+use super::netns::{Interface, Netns};
+use crate::link::Link;
 
 /// The start of the name of a further interface.
-pub(super) const PREFIX: &str = "weft";
+const PREFIX: &str = "weft";
 
-/// Whether an interface of this name in a container is the plugin's to configure.
-pub(super) fn is_ours(name: &str) -> bool {
-    name.starts_with(PREFIX)
+/// Whether an interface in a container is the plugin's to configure.
+pub(super) fn is_ours(interface: &Interface) -> bool {
+    interface.name.starts_with(PREFIX)
 }
 
 /// Moves an interface from the host into a namespace, unless it has left the host already.
-pub(super) fn move_in(link: &Link, netns: &File) -> Result<()> {
+pub(super) fn move_in(link: &Link, netns: &Netns) -> Result<()> {
     let name = link.host_ifname();
     let Ok(index) = if_nametoindex(name.as_str()) else {
         return Ok(());
@@ -40,52 +42,56 @@ pub(super) fn move_in(link: &Link, netns: &File) -> Result<()> {
     // The kernel replaces `%d` with the lowest free number.
     let change = LinkUnspec::new_with_ifindex(index)
         .name(format!("{PREFIX}%d"))
-        .setns_by_fd(netns.as_raw_fd());
-    netlink(async |handle| Ok(handle.link().set(change.build()).execute().await?))
-        .with_context(|| format!("cannot move {name} into its container"))
+        .setns_by_fd(netns.as_fd().as_raw_fd());
+    let moved = Netlink::open()?.change(SetLink(change.build()), 0);
+    moved.with_context(|| format!("cannot move {name} into its container"))
 }
 
-/// Configures an interface in the namespace of this thread, unless it is Docker's.
-pub(super) fn configure(link: &Link) -> Result<()> {
-    let mut ours = getifaddrs()?.filter(|one| is_ours(&one.interface_name));
-    let found = ours.find(|one| {
-        let mac = one
-            .address
-            .and_then(|own| Some(own.as_link_addr()?.to_string()));
-        mac.is_some_and(|mac| mac.eq_ignore_ascii_case(&link.mac))
-    });
-    let Some(name) = found.map(|one| one.interface_name) else {
-        return Ok(());
+/// Gives an interface in the namespace of this thread the addresses that it lacks, unless it is
+/// Docker's. Returns whether it has changed anything.
+pub(super) fn configure(link: &Link, all: &[Interface], netlink: &mut Netlink) -> Result<bool> {
+    let mut ours = all.iter().filter(|interface| is_ours(interface));
+    let Some(interface) = ours.find(|own| own.mac.eq_ignore_ascii_case(&link.mac)) else {
+        return Ok(false);
     };
+    let mut missing = link.addresses.clone();
+    missing.retain(|own| !interface.addresses.contains(&own.addr()));
+    // An interface that is down and has an address has been turned off by its container.
+    if missing.is_empty() || (!interface.is_up && missing.len() < link.addresses.len()) {
+        return Ok(false);
+    }
 
+    let name = &interface.name;
     ignore_foreign_arp()?;
-    if link.addresses.iter().any(|net| net.addr().is_ipv6()) {
+    if missing.iter().any(|own| own.addr().is_ipv6()) {
         fs::write(format!("/proc/sys/net/ipv6/conf/{name}/disable_ipv6"), "0")
             .context("cannot enable IPv6")?;
     }
-    let index = if_nametoindex(name.as_str())?;
-    netlink(async |handle| {
-        let up = LinkUnspec::new_with_ifindex(index).up().build();
-        handle.link().set(up).execute().await?;
-        for &address in &link.addresses {
-            add_address(&handle, index, address).await?;
-        }
-        Ok(())
-    })
-    .with_context(|| format!("cannot configure {name}"))
+    add_addresses(interface.ifindex, &missing, netlink)
+        .with_context(|| format!("cannot configure {name}"))?;
+    Ok(true)
 }
 
-async fn add_address(handle: &Handle, index: u32, address: IpNet) -> Result<()> {
-    let mut request = handle
-        .address()
-        .add_ip(index, address.addr(), address.prefix_len());
-    let flags = AddressAttribute::Flags(AddressFlags::NoPrefixRoute | AddressFlags::NoDad);
-    request.message_mut().attributes.push(flags);
-    unless_done(request.execute().await)
+fn add_addresses(ifindex: u32, addresses: &[IpNet], netlink: &mut Netlink) -> Result<()> {
+    let up = LinkUnspec::new_with_ifindex(ifindex).up().build();
+    netlink.change(SetLink(up), 0)?;
+    for address in addresses {
+        let message = AddressMessageBuilder::<IpAddr>::new()
+            .ifindex(ifindex)
+            .address(address.addr(), address.prefix_len())
+            .flags(AddressFlags::NoPrefixRoute | AddressFlags::NoDad);
+        let added = netlink.change(NewAddress(message.build()), NLM_F_CREATE | NLM_F_EXCL);
+        unless_done(added)?;
+    }
+    Ok(())
 }
 
 /// Lets each interface in the namespace of this thread answer ARP requests only for its own
 /// addresses.
 pub(super) fn ignore_foreign_arp() -> Result<()> {
-    fs::write("/proc/sys/net/ipv4/conf/all/arp_ignore", "1").context("cannot set arp_ignore")
+    const ARP_IGNORE: &str = "/proc/sys/net/ipv4/conf/all/arp_ignore";
+    if fs::read(ARP_IGNORE).is_ok_and(|value| value != b"0\n") {
+        return Ok(());
+    }
+    fs::write(ARP_IGNORE, "1").context("cannot set arp_ignore")
 }

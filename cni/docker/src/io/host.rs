@@ -2,70 +2,61 @@
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::ops::DerefMut;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
+use tokio::sync::Notify;
 use weft_api::{ApiError, Client, DockerAttach, Request, Response, StoppedContainer};
 
 use super::docker::Docker;
-use super::interface;
+use super::netns::{self, Netns, interfaces};
 use super::resolver::Resolvers;
-use super::routing::{self, SharedTracker};
-use super::sandbox::{self, Netns};
+use super::sandbox::Owner;
+use super::store::Store;
+use super::{further, interface};
 use crate::driver::{System, is_transient};
 use crate::networks::Network;
 use crate::pool::PoolUse;
-use crate::routing::Tracker;
-use crate::sandboxes::{Link, Sandboxes, Setup};
+use crate::sandbox::Sandboxes;
 
 /// Interval between retries of a request to the router.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The API clients of the local router and of Docker.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) struct Host {
     client: Client,
     docker: Docker,
     /// The ID of Docker's process, while one of its requests is handled.
     caller: Option<i32>,
-    sandboxes: Arc<Mutex<Sandboxes>>,
     pools: Arc<Mutex<PoolUse>>,
-    pub(crate) resolvers: Arc<Resolvers>,
-    pub(super) tracker: Arc<SharedTracker>,
+    pub(crate) owner: Arc<Owner>,
+    /// Notified when the router has restarted.
+    pub(super) restarted: Arc<Notify>,
 }
 
 impl Host {
     pub(crate) fn new(socket: PathBuf, docker: Docker) -> anyhow::Result<Self> {
+        let resolvers = Resolvers::spawn(&socket, docker.clone())?;
         Ok(Self {
-            resolvers: Arc::new(Resolvers::spawn(&socket, docker.clone())?),
+            owner: Arc::new(Owner::new(Arc::default(), resolvers)),
             client: Client::new(socket),
             docker,
             caller: None,
-            sandboxes: Arc::default(),
             pools: Arc::default(),
-            tracker: Arc::default(),
+            restarted: Arc::default(),
         })
+    }
+
+    pub(super) fn store(&self) -> &Store {
+        &self.owner.store
     }
 
     pub(super) fn called_by(self, caller: Option<i32>) -> Self {
         Self { caller, ..self }
-    }
-
-    /// Sets up the sandbox of a starting container, as soon as its namespace appears.
-    fn set_up_later(&self, key: &str) {
-        let setup = || self.sandboxes().setup(key);
-        let is_wanted = || setup().is_some();
-        let netns = Netns::wait(&sandbox::paths(key, self.caller), is_wanted);
-        if let Some((netns, setup)) = netns.zip(setup())
-            && let Err(error) = netns.apply(&setup, &self.resolvers)
-        {
-            let error = format!("{error:#}");
-            tracing::warn!(key, error, "cannot set up a starting container; retrying");
-        }
-        self.track(|tracker, now| tracker.handle_changed(key, now));
     }
 
     /// Sends a request without blocking the thread.
@@ -136,8 +127,10 @@ impl System for Host {
     }
 
     fn has_subnet_of(&self, key: &str, address: IpNet) -> Option<bool> {
-        let netns = Netns::open(&sandbox::paths(key, self.caller))?;
-        netns.has_subnet_of(address).ok()
+        let all = Netns::open(&self.paths(key))?.within(interfaces).ok()?;
+        let of_docker = all.iter().filter(|interface| !further::is_ours(interface));
+        let mut addresses = of_docker.flat_map(|interface| &interface.addresses);
+        Some(addresses.any(|own| address.contains(own)))
     }
 
     fn provide_gateway_bridge(&self) {
@@ -147,37 +140,16 @@ impl System for Host {
         }
     }
 
-    fn make_room(&self, key: &str, link: &Link) -> Result<(), String> {
-        let netns = Netns::open(&self.paths(key));
-        let netns = netns.ok_or("the container's network namespace is gone")?;
-        let vacated = netns.within(|| routing::vacate_main_table(link));
-        vacated.map_err(|error| format!("{error:#}"))
-    }
-
     fn paths(&self, key: &str) -> Vec<PathBuf> {
-        sandbox::paths(key, self.caller)
+        netns::paths(key, self.caller)
     }
 
-    fn track<T>(&self, work: impl FnOnce(&mut Tracker, Instant) -> T) -> T {
-        self.tracker.with(work)
+    fn sandboxes<T>(&self, work: impl FnOnce(&mut Sandboxes, Instant) -> T) -> T {
+        self.store().edit(work)
     }
 
-    fn set_up(&self, key: &str, setup: &Setup) -> Result<(), String> {
-        let netns = Netns::open(&sandbox::paths(key, self.caller));
-        let netns = netns.ok_or("the container's network namespace is gone")?;
-        netns
-            .apply(setup, &self.resolvers)
-            .map_err(|error| format!("{error:#}"))
-    }
-
-    fn set_up_later(&self, key: &str) -> Result<(), String> {
-        let host = self.clone();
-        let key = key.to_owned();
-        let builder = thread::Builder::new().name("sandbox".to_owned());
-        let started = builder.spawn(move || host.set_up_later(&key));
-        started
-            .map(drop)
-            .map_err(|error| format!("cannot start a thread: {error}"))
+    fn converge(&self, key: &str) -> Result<(), String> {
+        self.owner.converge_now(Path::new(key))
     }
 
     fn random(&self) -> u64 {
@@ -186,12 +158,6 @@ impl System for Host {
 
     fn pools(&self) -> impl DerefMut<Target = PoolUse> {
         self.pools.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn sandboxes(&self) -> impl DerefMut<Target = Sandboxes> {
-        self.sandboxes
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
     }
 }
 

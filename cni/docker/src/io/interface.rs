@@ -23,8 +23,11 @@ use std::thread;
 use ipnet::IpNet;
 use nix::net::if_::if_nametoindex;
 use nix::sched::{CloneFlags, unshare};
-use rtnetlink::{Handle, LinkUnspec};
+use rtnetlink::LinkUnspec;
+use rtnetlink::packet_route::RouteNetlinkMessage::SetLink;
 use weft_api::{ApiError, Client, DockerAttach, Namespace, Request, Response};
+
+use super::netlink::Netlink;
 
 /// Attaches a new interface, moves it into the namespace of this process and renames it to `name`.
 /// Returns its addresses.
@@ -74,17 +77,5 @@ fn move_out(host: &File, from: &str, to: &str) -> anyhow::Result<()> {
     let link = LinkUnspec::new_with_ifindex(if_nametoindex(from)?)
         .name(to)
         .setns_by_fd(host.as_raw_fd());
-    netlink(async |handle| Ok(handle.link().set(link.build()).execute().await?))
-}
-
-/// Runs `work` with a netlink socket of its own, which belongs to the namespace of this thread.
-pub(super) fn netlink(work: impl AsyncFnOnce(Handle) -> anyhow::Result<()>) -> anyhow::Result<()> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_io()
-        .build()?;
-    runtime.block_on(async {
-        let (connection, handle, _) = rtnetlink::new_connection()?;
-        tokio::spawn(connection);
-        work(handle).await
-    })
+    Ok(Netlink::open()?.change(SetLink(link.build()), 0)?)
 }

@@ -9,7 +9,7 @@
 //! containers outside Weft cause no scan.
 //!
 //! An attachment's `netns` is not a path here, but a placeholder made from Docker's endpoint ID
-//! (`driver::netns`).
+//! (`ids::netns`).
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,14 +23,16 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 use weft_api::{
-    ApiError, Attachment, DockerHeartbeat, DockerHost, ErrorCode, Request, Response, split_name,
+    ApiError, Attachment, DOCKER_NETNS, DockerHeartbeat, DockerHost, ErrorCode, Request, Response,
+    split_name,
 };
 
 use super::docker::{Docker, Event};
-use super::heartbeat::Findings;
 use super::host::Host;
-use crate::driver::{System as _, short};
+use crate::driver::System as _;
+use crate::ids::short;
 use crate::inspected::Inspected;
+use crate::link::{Endpoint, Placement};
 use crate::listed::Listed;
 use crate::members::{Container, Image, Members, Neighbours, Unlisted};
 use crate::networks::{Network, Networks};
@@ -80,7 +82,7 @@ pub(crate) struct Reconciler {
     host: Host,
     /// The name by which Docker knows this plugin.
     driver: String,
-    findings: watch::Sender<Findings>,
+    findings: watch::Sender<DockerHeartbeat>,
     /// The containers by their IDs. The lock is held while the router is called, so that
     /// registrations arrive in order, but never during a call to Docker, which can block for
     /// seconds.
@@ -106,7 +108,7 @@ impl Reconciler {
         docker: Docker,
         host: Host,
         driver: String,
-        findings: watch::Sender<Findings>,
+        findings: watch::Sender<DockerHeartbeat>,
     ) -> Self {
         Self {
             docker,
@@ -138,7 +140,7 @@ impl Reconciler {
     /// Tells a router that has restarted everything again. Its saved state may be out of date.
     async fn follow_restarts(&self) {
         loop {
-            self.host.tracker.restarted.notified().await;
+            self.host.restarted.notified().await;
             let mut inspected = self.inspected.lock().await;
             inspected.values_mut().for_each(Inspected::forget_router);
             self.needs_scan.notify_one();
@@ -261,7 +263,7 @@ impl Reconciler {
     }
 
     fn note_docker_failure(&self, error: &str, lasted: Duration) {
-        self.findings.send_modify(|Findings { heartbeat, .. }| {
+        self.findings.send_modify(|heartbeat| {
             heartbeat.error = (lasted >= REPORT_AFTER).then(|| error.to_owned());
             heartbeat.has_networks = (lasted >= FORGET_AFTER).then_some(false);
         });
@@ -296,14 +298,17 @@ impl Reconciler {
         let in_use = BTreeSet::from_iter(listed.iter().map(|one| &one.image));
         self.images.borrow_mut().retain(|id, _| in_use.contains(id));
 
-        let findings = self.container_findings(heartbeat, &scan).await?;
-        self.findings.send_replace(findings);
+        let heartbeat = self.container_findings(heartbeat, &scan).await;
+        self.findings.send_replace(heartbeat);
 
         for netns in unlisted.update(&attachments, &members, Instant::now().into_std()) {
             tracing::info!(
                 netns,
                 "removing a stale attachment: Docker no longer lists its container"
             );
+            let endpoint = netns.replace(DOCKER_NETNS, "");
+            self.host
+                .sandboxes(|sandboxes, now| sandboxes.handle_leave(&endpoint, now));
             let request = Request::Detach {
                 id: None,
                 netns,
@@ -408,30 +413,36 @@ impl Reconciler {
         }
     }
 
-    /// Adds what the inspection of each container has shown.
+    /// Describes each container to the sandboxes, and adds what its inspection has shown.
     async fn container_findings(
         &self,
         mut heartbeat: DockerHeartbeat,
         scan: &Scan<'_>,
-    ) -> Result<Findings> {
+    ) -> DockerHeartbeat {
         let inspected = self.inspected.lock().await;
         let neighbours = Neighbours {
             containers: inspected.values().map(|entry| &entry.container).collect(),
             networks: &scan.networks,
         };
-        let report =
-            |entry: &Inspected| entry.report(&neighbours, scan.router.has_dns, &mut heartbeat);
-        let sandboxes = inspected.values().filter_map(report).collect();
+        let mut found = BTreeSet::new();
+        for entry in inspected.values() {
+            entry.report(&neighbours, &mut heartbeat);
+            if let Some(described) = entry.describe(&neighbours, scan.router.has_dns) {
+                let endpoints = described.connections.endpoints.iter();
+                found.extend(endpoints.map(|endpoint| endpoint.id().to_owned()));
+                self.host
+                    .sandboxes(|sandboxes, now| sandboxes.handle_described(described, now));
+            }
+        }
+        self.host
+            .sandboxes(|sandboxes, now| sandboxes.handle_scanned(&found, now));
         for container in self.outsiders.borrow().values() {
             if let Some((name, ignored)) = container.left_out(&heartbeat.networks) {
                 heartbeat.ignored_options.insert(name, vec![ignored]);
                 self.watched.borrow_mut().insert(container.id().to_owned());
             }
         }
-        Ok(Findings {
-            heartbeat,
-            sandboxes,
-        })
+        heartbeat
     }
 
     /// Registers all containers. Returns whether that has succeeded; it can fail while a container
@@ -555,7 +566,13 @@ impl Reconciler {
             let mut requests = entry.requests(Instant::now().into_std());
             // The container goes on once its first interface is open, so the others are named
             // before.
-            let is_first = |id: &str| self.host.sandboxes().is_first(id);
+            let [key, _] = entry.container.netns_paths();
+            let is_first = |id: &str| {
+                let is_it = |own: &Endpoint| {
+                    own.placement != Placement::Plugin && own.link.attachment == id
+                };
+                self.host.store().read().undescribed(&key).any(is_it)
+            };
             requests.sort_by_key(|one| matches!(one, Request::SetNames { id, .. } if is_first(id)));
             if !requests.is_empty() {
                 senders.push((at, entry));

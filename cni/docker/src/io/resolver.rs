@@ -1,71 +1,53 @@
-//! Keeps a stub resolver in the network namespace of each container. `dns.rs` says what it does.
+//! Starts, updates and ends the stub resolver in a container's network namespace. `dns.rs` says
+//! what it does.
 //!
-//! All of them run on one thread, so that no scan delays a lookup. A stub's sockets keep its
-//! namespace alive, so it must end when its container has.
+//! All stubs run on one thread, so that no scan delays a lookup.
 
 mod router;
 mod stub;
 mod tables;
 
-use std::collections::BTreeMap;
-use std::fs::File;
 use std::future::pending;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread;
 
 use anyhow::{Context as _, Result};
-use nix::sched::{CloneFlags, setns};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
+use tokio::task::JoinSet;
+use weft_nftables::Session;
 
 use super::docker::Docker;
+use super::netns::Netns;
 use crate::dns::Resolver;
 use router::Router;
 use stub::{Listeners, Stub};
 use tables::{Redirection, Tables};
 
-/// The network namespace of the thread that opens it.
-const OWN_NETNS: &str = "/proc/thread-self/ns/net";
-/// How many threads end stubs. The kernel takes milliseconds for each, mostly waiting.
-const CLOSERS: usize = 16;
-
-/// The stub resolvers of this host.
-pub(crate) struct Resolvers {
+/// What the stub resolvers of this host share.
+pub(super) struct Resolvers {
     runtime: Handle,
     router: Arc<Router>,
-    /// The plugin's own network namespace.
-    home: Arc<File>,
-    /// By the inode of the namespace. Each has a lock of its own, so that no start waits for
-    /// another container's tables.
-    stubs: Mutex<BTreeMap<u64, Arc<Mutex<Option<Running>>>>>,
+    home: Arc<Netns>,
 }
 
-/// A stub that serves a container.
-struct Running {
+/// A stub that serves a container, until this is dropped.
+pub(super) struct Running {
     resolver: watch::Sender<Arc<Resolver>>,
-    netns: Arc<File>,
+    netns: Arc<Netns>,
     redirection: Redirection,
-    task: JoinHandle<()>,
-}
-
-impl std::fmt::Debug for Resolvers {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Resolvers").finish_non_exhaustive()
-    }
+    _task: JoinSet<()>,
 }
 
 impl Resolvers {
     /// Starts the thread. `socket` is the router's API socket.
-    pub(crate) fn spawn(socket: &Path, docker: Docker) -> Result<Self> {
+    pub(super) fn spawn(socket: &Path, docker: Docker) -> Result<Self> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let resolvers = Self {
             runtime: runtime.handle().clone(),
             router: Arc::new(Router::new(socket, docker)),
-            home: Arc::new(File::open(OWN_NETNS)?),
-            stubs: Mutex::default(),
+            home: Arc::new(Netns::own()?),
         };
         thread::Builder::new()
             .name("resolver".to_owned())
@@ -73,135 +55,94 @@ impl Resolvers {
         Ok(resolvers)
     }
 
+    /// Returns the runtime of the thread, which suits all tasks that never block.
+    pub(super) fn runtime(&self) -> &Handle {
+        &self.runtime
+    }
+
+    /// Returns the plugin's own network namespace.
+    pub(super) fn home(&self) -> &Netns {
+        &self.home
+    }
+
     /// Notes whether the router has answered a heartbeat.
     pub(super) fn set_router_up(&self, is_up: bool) {
         self.router.set_up(is_up);
     }
 
-    /// Sets up DNS in the namespace of this thread.
-    pub(super) fn apply(&self, desired: &Resolver) -> Result<()> {
-        let netns = File::open(OWN_NETNS)?;
-        let slot = Arc::clone(
-            lock(&self.stubs)
-                .entry(netns.metadata()?.ino())
-                .or_default(),
-        );
-        let mut running = lock(&slot);
-
-        let tables = Tables::open();
-        let mut resolver = desired.clone();
-        resolver.has_servers = tables.remember_servers(desired.has_servers)?;
-        match &*running {
-            // A container that is being connected has said nothing of its other networks.
-            Some(stub) if desired.is_restricted.is_none() => stub.resolver.send_modify(|known| {
-                Arc::make_mut(known)
-                    .addresses
-                    .extend(desired.addresses.clone());
-            }),
-            Some(stub) if desired.is_enabled => {
-                stub.resolver.send_replace(Arc::new(resolver.clone()));
+    /// Converges the DNS of a container. This thread and `session` are in its namespace `netns`.
+    pub(super) fn converge(
+        &self,
+        running: &mut Option<Running>,
+        netns: &Arc<Netns>,
+        desired: &Resolver,
+        session: &Session,
+    ) -> Result<()> {
+        let tables = Tables(session);
+        let is_on_weft = !desired.addresses.is_empty();
+        let resolver = Resolver {
+            has_servers: tables.remember_servers(desired.has_servers)?,
+            ..desired.clone()
+        };
+        let is_confined = resolver
+            .is_restricted
+            .map(|is_restricted| is_on_weft && is_restricted && !resolver.has_servers);
+        match running {
+            Some(stub) if desired.is_enabled && is_on_weft => {
+                stub.resolver.send_replace(Arc::new(resolver));
+                stub.redirection.repair()?;
             }
-            Some(_) => running.take().into_iter().for_each(Running::end),
-            None if desired.is_enabled => {
-                *running = Some(self.start(netns, resolver.clone())?);
+            None if desired.is_enabled && is_on_weft => {
+                *running = Some(self.start(netns, resolver)?);
                 tables.release_queries()?;
             }
-            None => {}
+            _ => running
+                .take()
+                .map_or(Ok(()), |stub| stub.redirection.remove())?,
         }
-        match resolver.is_restricted {
-            Some(is_restricted) => tables.confine(is_restricted && !resolver.has_servers),
-            None => Ok(()),
+        match is_confined {
+            Some(is_confined) => tables.confine(is_confined),
+            None if is_on_weft => Ok(()),
+            None => tables.confine(false),
         }
     }
 
-    fn start(&self, netns: File, resolver: Resolver) -> Result<Running> {
+    fn start(&self, netns: &Arc<Netns>, resolver: Resolver) -> Result<Running> {
         let listeners = Listeners::bind().context("cannot listen for DNS queries")?;
         let redirection = Redirection::create(listeners.addresses()?)?;
-        let netns = Arc::new(netns);
         let (resolver, latest) = watch::channel(Arc::new(resolver));
         let stub = Stub {
             resolver: latest,
             router: Arc::clone(&self.router),
             turn: tokio::sync::Mutex::default(),
-            netns: Arc::clone(&netns),
+            netns: Arc::clone(netns),
             home: Arc::clone(&self.home),
             mark: redirection.mark,
             idle: Mutex::default(),
         };
+        let mut task = JoinSet::new();
+        task.spawn_on(stub.serve(listeners), &self.runtime);
         Ok(Running {
             resolver,
-            netns,
+            netns: Arc::clone(netns),
             redirection,
-            task: self.runtime.spawn(stub.serve(listeners)),
+            _task: task,
         })
     }
-
-    /// Ends the stubs that have no endpoint left which `is_connected`.
-    pub(crate) fn retain(&self, is_connected: impl Fn(&str) -> bool) {
-        self.end_unless(is_connected, Running::end);
-    }
-
-    /// Ends all stubs, because the plugin stops.
-    pub(crate) fn stop(&self) {
-        self.end_unless(|_| false, Running::suspend);
-    }
-
-    fn end_unless(&self, is_connected: impl Fn(&str) -> bool, end: fn(Running)) {
-        let mut ended = Vec::new();
-        lock(&self.stubs).retain(|_, slot| {
-            // A slot that another thread has is being set up.
-            let Some(running) = Arc::get_mut(slot) else {
-                return true;
-            };
-            let running = running.get_mut().unwrap_or_else(PoisonError::into_inner);
-            ended.extend(running.take_if(|stub| {
-                let resolver = stub.resolver.borrow();
-                !resolver.addresses.keys().any(|one| is_connected(one))
-            }));
-            running.is_some()
-        });
-
-        let threads = ended.len().min(CLOSERS);
-        let ended = Mutex::new(ended);
-        let next = || lock(&ended).pop();
-        thread::scope(|scope| {
-            for _ in 0..threads {
-                scope.spawn(|| std::iter::from_fn(next).for_each(end));
-            }
-        });
-    }
-}
-
-/// Opens Docker's resolver again in the namespace of this thread, whose container has left its last
-/// Weft network.
-pub(super) fn release() -> Result<()> {
-    Tables::open().confine(false)
 }
 
 impl Running {
-    /// Ends it, but first lets the container's queries wait for the plugin's next run.
-    fn suspend(self) {
-        let entered = setns(&*self.netns, CloneFlags::CLONE_NEWNET);
-        let held = entered.map_err(Into::into);
-        if let Err(error) = held.and_then(|()| Tables::open().hold_queries()) {
-            let error = format!("{error:#}");
-            tracing::debug!(error, "cannot hold a container's queries");
-        }
-        self.end();
-    }
-
-    /// Gives the container Docker's resolver back. Moves this thread into its namespace.
-    fn end(self) {
-        let entered = setns(&*self.netns, CloneFlags::CLONE_NEWNET);
-        let removed = entered.map_err(Into::into);
-        if let Err(error) = removed.and_then(|()| self.redirection.remove()) {
+    /// Ends it, but first lets the container's queries wait for the plugin's next run. Moves this
+    /// thread into the container's namespace.
+    pub(super) fn suspend(self) {
+        let suspend = || {
+            self.netns.enter()?;
+            let held = Tables(&Session::open()).hold_queries();
+            self.redirection.remove().and(held)
+        };
+        if let Err(error) = suspend() {
             let error = format!("{error:#}");
             tracing::warn!(error, "cannot give a container Docker's resolver back");
         }
-        self.task.abort();
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

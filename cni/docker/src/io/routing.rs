@@ -1,368 +1,183 @@
-//! Observes the routing and the NAT in containers, applies the difference to their desired state,
-//! and follows the inputs of that state.
+//! Reads and changes the routes, the rules and the NAT for servers in a container.
 
-use std::cmp::Reverse;
-use std::io::ErrorKind;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::fs;
+use std::io;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use futures_util::TryStreamExt as _;
-use futures_util::future::join;
 use ipnet::IpNet;
-use nix::ifaddrs::getifaddrs;
-use nix::net::if_::{InterfaceFlags, if_nametoindex};
+use nix::libc::{ENOBUFS, NETLINK_ROUTE, RTNLGRP_IPV4_RULE, RTNLGRP_IPV6_RULE};
+use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
 use rtnetlink::packet_route::AddressFamily;
-use rtnetlink::packet_route::route::{
-    RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope,
+use rtnetlink::packet_route::RouteNetlinkMessage::{
+    DelRoute, DelRule, GetRoute, GetRule, NewRoute, NewRule,
 };
-use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
-use rtnetlink::{Handle, RouteMessageBuilder, RuleMessageBuilder};
-use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, sleep};
-use weft_api::{Request, Response};
-use weft_nftables::{Connection, Conntrack, Family, Flow, Table, TableId};
+use rtnetlink::packet_route::route::{RouteFlags, RouteMessage, RouteProtocol};
+use rtnetlink::packet_route::rule::RuleMessage;
+use rtnetlink::sys::{AsyncSocket as _, AsyncSocketExt as _, Socket, TokioSocket};
+use tokio::time::sleep;
+use weft_nftables::{Conntrack, Family, Flow, Session, Table, TableId};
+use weft_routing::{MAIN_TABLE, Route, RouteKind, RoutingRule};
 
-use super::heartbeat::Findings;
-use super::host::Host;
-use super::interface::netlink;
-use super::sandbox::Netns;
-use crate::driver::{is_transient, registration};
-use crate::routing::{Desired, Observed, Plan, Route, Rule, Tracker};
-use crate::sandboxes::Link;
+use super::netlink::{Netlink, unless_done};
+use super::netns::Interface;
+use crate::routing::{Desired, Observed, Step};
 
 const WHAT: &str = "translation of replies";
-const MAIN: u32 = RouteHeader::RT_TABLE_MAIN as u32;
-/// The pause after a call for the members has failed: while the router is down, and otherwise.
-const RETRY_INTERVAL: [Duration; 2] = [Duration::from_millis(200), Duration::from_secs(1)];
-/// When a failure is logged. A container that has just stopped causes an earlier one.
-const WARN_AFTER: std::ops::Range<Duration> = Duration::from_secs(3)..Duration::from_secs(4);
+/// The shortest time between two reports of changed rules, which bounds what a container can cost.
+const RULES_PAUSE: Duration = Duration::from_millis(20);
 
-/// The [`Tracker`] that all threads share.
-#[derive(Debug, Default)]
-pub(crate) struct SharedTracker {
-    tracker: Mutex<Tracker>,
-    changed: Condvar,
-    /// Notified when the router has restarted.
-    pub(super) restarted: Notify,
+/// Reads the routing of the namespace that has these interfaces.
+pub(super) fn observe(interfaces: &[Interface], netlink: &mut Netlink) -> Result<Observed> {
+    let mut found = Observed::default();
+    for interface in interfaces.iter().filter(|interface| interface.is_up) {
+        let addresses = interface.addresses.iter();
+        let addresses = addresses.map(|address| (*address, interface.ifindex));
+        found.addresses.extend(addresses);
+    }
+
+    let has_ipv6 = found.addresses.keys().any(|address| address.is_ipv6());
+    let ipv6 = has_ipv6.then_some(AddressFamily::Inet6);
+    for family in [AddressFamily::Inet].into_iter().chain(ipv6) {
+        let mut routes = routes(family, netlink).context("cannot list the routes")?;
+        routes.retain(|route| route.kind == RouteKind::Unicast);
+        found.routes.extend(routes);
+        let rules = rules(family, netlink).context("cannot list the routing rules")?;
+        found.rules.extend(rules);
+    }
+    // The routes are ordered by their metric.
+    let mut main = found
+        .routes
+        .iter()
+        .filter(|route| route.table == MAIN_TABLE);
+    let default = main.find(|route| route.destination == IpNet::default());
+    found.default_route = default.and_then(|route| route.ifindex);
+    Ok(found)
 }
 
-impl SharedTracker {
-    fn lock(&self) -> MutexGuard<'_, Tracker> {
-        self.tracker.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Reads or changes the tracker. `work` also gets the time.
-    pub(super) fn with<T>(&self, work: impl FnOnce(&mut Tracker, std::time::Instant) -> T) -> T {
-        let result = work(&mut self.lock(), Instant::now().into_std());
-        self.changed.notify_one();
-        result
-    }
-
-    /// Keeps the namespaces in their desired state. It blocks, and never returns.
-    fn keep_converging(&self) {
-        loop {
-            let (desired, age) = self.next_due();
-            let result = converge(&desired);
-            if let Err(error) = &result
-                && WARN_AFTER.contains(&age)
-            {
-                let (key, error) = (desired.paths[0].display(), format!("{error:#}"));
-                tracing::warn!(%key, error, "cannot set up a container's routing; retrying");
-            }
-            if !result.unwrap_or_default() {
-                self.with(|tracker, now| tracker.handle_unfinished(&desired, now));
-            }
-        }
-    }
-
-    fn next_due(&self) -> (Desired, Duration) {
-        let mut tracker = self.lock();
-        loop {
-            let now = Instant::now().into_std();
-            if let Some(due) = tracker.poll_due(now) {
-                return due;
-            }
-            let deadline = tracker.poll_timeout();
-            let pause = deadline.map_or(Duration::MAX, |at| at.saturating_duration_since(now));
-            let woken = self.changed.wait_timeout(tracker, pause);
-            (tracker, _) = woken.unwrap_or_else(PoisonError::into_inner);
-        }
-    }
+fn routes(family: AddressFamily, netlink: &mut Netlink) -> io::Result<Vec<Route>> {
+    let mut request = RouteMessage::default();
+    request.header.address_family = family;
+    let rows = netlink.dump(GetRoute(request))?.into_iter();
+    let routes = rows.filter_map(|row| {
+        let NewRoute(message) = row else { return None };
+        // The kernel lists a cached path MTU like a route.
+        let is_cached = message.header.flags.contains(RouteFlags::Cloned);
+        Route::decode(&message).filter(|_| !is_cached)
+    });
+    Ok(routes.collect())
 }
 
-/// Keeps the routing of all containers as it should be. Returns only if its thread has panicked.
-pub(crate) async fn keep_routing(host: &Host, findings: watch::Receiver<Findings>) -> Result<()> {
-    let own = host.clone();
-    let converging = tokio::task::spawn_blocking(move || own.tracker.keep_converging());
-    tokio::select! {
-        ended = converging => ended.context("cannot keep the routing of containers"),
-        _ = join(follow_scans(host, findings), follow_members(host)) => Ok(()),
-    }
-}
-
-async fn follow_scans(host: &Host, mut findings: watch::Receiver<Findings>) {
-    while findings.changed().await.is_ok() {
-        let sandboxes = findings.borrow_and_update().sandboxes.clone();
-        let all = sandboxes.into_iter();
-        let all = all.map(|one| (one.paths.into(), one.connections)).collect();
-        host.tracker
-            .with(|tracker, now| tracker.handle_scan(all, now));
-    }
-}
-
-async fn follow_members(host: &Host) {
-    let mut run = None;
-    loop {
-        let known = host.tracker.lock().members_version();
-        // `Join` asks too, and may have been the first to hear of a new run.
-        let known = known.filter(|_| run.is_some());
-        let members = match host.call(Request::DockerMembers { known }).await {
-            Ok(Response::DockerMembers(members)) => members,
-            failed => {
-                tracing::debug!(?failed, "cannot follow the members of networks");
-                let is_down = failed.is_err_and(|error| is_transient(&error));
-                sleep(RETRY_INTERVAL[usize::from(!is_down)]).await;
-                continue;
-            }
-        };
-        let has_restarted = run
-            .replace(members.run)
-            .is_some_and(|old| old != members.run);
-        host.tracker
-            .with(|tracker, now| tracker.handle_members(members, now));
-        if has_restarted {
-            tracing::info!("the router has restarted; registering all containers again");
-            register_undescribed(host).await;
-            host.tracker.restarted.notify_one();
-        }
-    }
-}
-
-/// Repeats the registrations of `Join`. The router may have lost them, and Docker describes no
-/// container while it starts.
-async fn register_undescribed(host: &Host) {
-    let containers = host.tracker.lock().undescribed();
-    for endpoints in containers {
-        for endpoint in &endpoints {
-            if !host.tracker.lock().is_undescribed(endpoint) {
-                continue;
-            }
-            if let Err(error) = host.call(registration(endpoint, &endpoints)).await {
-                tracing::debug!(%error, "cannot register a starting container again");
-            }
-        }
-    }
-}
-
-/// Brings a namespace into its desired state. Returns whether nothing is left to wait for.
-fn converge(desired: &Desired) -> Result<bool> {
-    let Some(netns) = Netns::open(&desired.paths) else {
-        return Ok(false);
-    };
-    netns.within(|| {
-        let mut found = Observed::default();
-        netlink(async |handle| {
-            found = observe(&handle).await?;
-            apply(&handle, &desired.plan(&found)).await?;
-            super::published::converge(&handle, desired, &found).await
-        })?;
-        if !desired.applies_to(&found) {
-            return Ok(false);
-        }
-        let mut connection = Connection::open(TableId {
-            family: Family::Ipv4,
-            name: "weftreplies".to_owned(),
-            what: WHAT,
-        });
-        let table = desired.replies(&found);
-        let changes =
-            connection.converge(|known| Table::plan(table.as_ref(), known, WHAT, "for servers"))?;
-        if !changes.is_empty() {
-            // A steady sender would keep the entry of a datagram that has come before the table.
-            let is_early = |flow: &Flow| desired.is_untranslated(flow, &found);
-            if let Err(error) = Conntrack::open().and_then(|entries| entries.delete(is_early)) {
-                tracing::debug!(%error, "cannot delete the conntrack entries of published ports");
-            }
-        }
-        Ok(desired.is_ready(&found))
-    })
-}
-
-/// Lets Docker add `link` to the namespace of this thread, beside other interfaces in its subnet.
-pub(super) fn vacate_main_table(link: &Link) -> Result<()> {
-    super::further::ignore_foreign_arp()?;
-    netlink(async |handle| {
-        let found = observe(&handle).await?;
-        apply(&handle, &found.plan_vacating(MAIN, link)).await
-    })
+fn rules(family: AddressFamily, netlink: &mut Netlink) -> io::Result<Vec<RoutingRule>> {
+    let mut request = RuleMessage::default();
+    request.header.family = family;
+    let rows = netlink.dump(GetRule(request))?.into_iter();
+    let rules = rows.filter_map(|row| {
+        let NewRule(message) = row else { return None };
+        // For a family that it lacks, the kernel dumps the rules of all others.
+        (message.header.family == family).then(|| RoutingRule::decode(&message))
+    });
+    Ok(rules.collect())
 }
 
 /// Returns the destinations of the IPv4 routes in the main table of this thread's namespace.
 pub(super) fn main_destinations() -> Result<Vec<IpNet>> {
-    let mut routes: Vec<RouteMessage> = Vec::new();
-    netlink(async |handle| {
-        let dump = handle.route().dump().match_family(AddressFamily::Inet);
-        routes = dump.execute().try_collect().await?;
-        Ok(())
-    })?;
-    let any = Ipv4Addr::UNSPECIFIED.into();
-    let routes = routes.iter().filter_map(|one| decode_route(one, any));
-    let main = routes.filter(|route| route.table == MAIN);
+    let routes = routes(AddressFamily::Inet, &mut Netlink::open()?)?.into_iter();
+    let main = routes.filter(|route| route.table == MAIN_TABLE && route.ifindex.is_some());
     Ok(main.map(|route| route.destination).collect())
 }
 
-async fn observe(handle: &Handle) -> Result<Observed> {
-    let mut found = Observed::default();
-    for interface in getifaddrs()?.filter(|one| one.flags.contains(InterfaceFlags::IFF_UP)) {
-        let address = interface.address.and_then(|address| {
-            let ipv4 = address.as_sockaddr_in().map(|one| IpAddr::V4(one.ip()));
-            ipv4.or_else(|| Some(address.as_sockaddr_in6()?.ip().into()))
-        });
-        if let Some(address) = address
-            && let Ok(ifindex) = if_nametoindex(interface.interface_name.as_str())
-        {
-            found.addresses.insert(address, ifindex);
-        }
-    }
-
-    let mut default_routes = Vec::new();
-    let mut families = vec![(AddressFamily::Inet, IpAddr::V4(Ipv4Addr::UNSPECIFIED))];
-    if found.addresses.keys().any(IpAddr::is_ipv6) {
-        families.push((AddressFamily::Inet6, Ipv6Addr::UNSPECIFIED.into()));
-    }
-    for (family, any) in families {
-        let dump = handle.route().dump().match_family(family);
-        let routes: Vec<RouteMessage> = dump.execute().try_collect().await?;
-        for message in &routes {
-            let Some(route) = decode_route(message, any) else {
-                continue;
-            };
-            let mut attributes = message.attributes.iter();
-            if route.destination == IpNet::default() && route.table == MAIN {
-                default_routes.push((route.metric, route.ifindex));
-            } else if !attributes.any(|one| matches!(one, RouteAttribute::Gateway(_))) {
-                found.routing.routes.insert(route);
+pub(super) fn apply(steps: &[Step], netlink: &mut Netlink) -> Result<()> {
+    for step in steps {
+        let (request, flags) = match step {
+            Step::AddRule(rule) => (NewRule(rule.encode()), NLM_F_CREATE),
+            Step::AddRoute(route) => (NewRoute(route.encode()), NLM_F_CREATE | NLM_F_REPLACE),
+            Step::RemoveRoute(route) => {
+                let mut message = route.encode();
+                message.header.protocol = RouteProtocol::Unspec;
+                (DelRoute(message), 0)
             }
-        }
-        let dump = handle.rule().dump().match_family(family);
-        let rules: Vec<RuleMessage> = dump.execute().try_collect().await?;
-        let rules = rules.iter().filter_map(|one| decode_rule(one, any));
-        found.routing.rules.extend(rules);
-    }
-    found.default_route = default_routes.iter().min().map(|(_, ifindex)| *ifindex);
-    Ok(found)
-}
-
-/// Decodes a route that has one interface. `any` is the unspecified address of its IP version.
-fn decode_route(message: &RouteMessage, any: IpAddr) -> Option<Route> {
-    let mut table = u32::from(message.header.table);
-    let mut destination = any;
-    let mut metric = 0;
-    let mut ifindex = None;
-    for attribute in &message.attributes {
-        if let RouteAttribute::Table(number) = attribute {
-            table = *number;
-        } else if let RouteAttribute::Priority(number) = attribute {
-            metric = *number;
-        } else if let RouteAttribute::Oif(number) = attribute {
-            ifindex = Some(*number);
-        } else if let RouteAttribute::Destination(RouteAddress::Inet(address)) = attribute {
-            destination = IpAddr::V4(*address);
-        } else if let RouteAttribute::Destination(RouteAddress::Inet6(address)) = attribute {
-            destination = IpAddr::V6(*address);
-        }
-    }
-    Some(Route {
-        table,
-        destination: IpNet::new(destination, message.header.destination_prefix_length).ok()?,
-        metric,
-        ifindex: ifindex?,
-    })
-}
-
-fn decode_rule(message: &RuleMessage, any: IpAddr) -> Option<Rule> {
-    let mut table = u32::from(message.header.table);
-    let mut source = any;
-    let mut priority = 0;
-    for attribute in &message.attributes {
-        if let RuleAttribute::Table(number) = attribute {
-            table = *number;
-        } else if let RuleAttribute::Priority(number) = attribute {
-            priority = *number;
-        } else if let RuleAttribute::Source(address) = attribute {
-            source = *address;
-        }
-    }
-    Some(Rule {
-        priority,
-        source: IpNet::new(source, message.header.src_len).ok()?,
-        table,
-    })
-}
-
-fn encode_route(route: &Route) -> RouteMessageBuilder<IpAddr> {
-    RouteMessageBuilder::<IpAddr>::new_static()
-        .destination_prefix(route.destination.addr(), route.destination.prefix_len())
-        .output_interface(route.ifindex)
-        .scope(RouteScope::Link)
-        .priority(route.metric)
-        .table_id(route.table)
-}
-
-fn encode_rule(rule: &Rule) -> RuleMessage {
-    let mut message = RuleMessageBuilder::<IpAddr>::new()
-        .action(RuleAction::ToTable)
-        .priority(rule.priority)
-        .table_id(rule.table)
-        .build();
-    message.header.family = match rule.source {
-        IpNet::V4(_) => AddressFamily::Inet,
-        IpNet::V6(_) => AddressFamily::Inet6,
-    };
-    message.header.src_len = rule.source.prefix_len();
-    if message.header.src_len > 0 {
-        let source = RuleAttribute::Source(rule.source.addr());
-        message.attributes.push(source);
-    }
-    message
-}
-
-/// Applies a plan, in an order that leaves no connection without its route.
-async fn apply(handle: &Handle, Plan { add, remove }: &Plan) -> Result<()> {
-    // A member's route must not divert the connections that another address has with it.
-    for rule in &add.rules {
-        let added = handle.rule().add(encode_rule(rule)).execute().await;
-        unless_done(added).with_context(|| format!("cannot add {rule:?}"))?;
-    }
-    let mut routes = Vec::from_iter(&add.routes);
-    routes.sort_by_key(|route| Reverse(route.table));
-    for route in routes {
-        let replaced = handle.route().replace(encode_route(route).build());
-        let replaced = replaced.execute().await;
-        replaced.with_context(|| format!("cannot add {route:?}"))?;
-    }
-    for route in &remove.routes {
-        let message = encode_route(route).protocol(RouteProtocol::Unspec).build();
-        let removed = handle.route().del(message).execute().await;
-        unless_done(removed).with_context(|| format!("cannot remove {route:?}"))?;
-    }
-    for rule in &remove.rules {
-        let removed = handle.rule().del(encode_rule(rule)).execute().await;
-        unless_done(removed).with_context(|| format!("cannot remove {rule:?}"))?;
+            Step::RemoveRule(rule) => (DelRule(rule.encode()), 0),
+        };
+        let result = netlink.change(request, flags);
+        let is_removal = matches!(step, Step::RemoveRoute(_) | Step::RemoveRule(_));
+        let result = if is_removal {
+            unless_done(result)
+        } else {
+            result
+        };
+        result.with_context(|| format!("cannot {step}"))?;
     }
     Ok(())
 }
 
-/// Ignores that the object to add exists, or that the one to remove does not.
-pub(super) fn unless_done(result: Result<(), rtnetlink::Error>) -> Result<()> {
-    let is_done = |error: std::io::Error| {
-        matches!(error.kind(), ErrorKind::AlreadyExists | ErrorKind::NotFound)
-            || error.raw_os_error() == Some(nix::libc::ESRCH)
-    };
-    match result {
-        Err(rtnetlink::Error::NetlinkError(error)) if is_done(error.to_io()) => Ok(()),
-        result => Ok(result?),
+/// Lets an interface in the namespace of this thread accept clients to which the default route
+/// leads by another one. The kernel uses the larger of two values, of which 1 is strict and 2 is
+/// loose.
+pub(super) fn loosen_rp_filter(interface: &Interface) -> Result<()> {
+    let path = |name| format!("/proc/sys/net/ipv4/conf/{name}/rp_filter");
+    let [all, own] = ["all", &interface.name].map(path);
+    if fs::read_to_string(all)?.max(fs::read_to_string(&own)?) == "1\n" {
+        fs::write(own, "2").context("cannot set rp_filter")?;
+    }
+    Ok(())
+}
+
+/// Gives the namespace of this thread the table of `routing/replies.rs`.
+pub(super) fn translate_replies(
+    desired: &Desired,
+    found: &Observed,
+    session: &Session,
+) -> Result<()> {
+    let mut connection = session.connect(TableId {
+        family: Family::Ipv4,
+        name: "weftreplies".to_owned(),
+        what: WHAT,
+    });
+    let table = desired.replies(found);
+    let changes =
+        connection.converge(|known| Table::plan(table.as_ref(), known, WHAT, "for servers"))?;
+    if !changes.is_empty() && !desired.connections.ports.is_empty() {
+        // A steady sender would keep the entry of a datagram that has come before the table.
+        let is_early = |flow: &Flow| desired.is_untranslated(flow, found);
+        if let Err(error) = Conntrack::open().and_then(|entries| entries.delete(is_early)) {
+            tracing::debug!(%error, "cannot delete the conntrack entries of published ports");
+        }
+    }
+    Ok(())
+}
+
+/// A subscription to the changes of a namespace's routing rules.
+pub(super) struct RuleChanges(Socket);
+
+impl RuleChanges {
+    /// Subscribes in the namespace of this thread.
+    pub(super) fn open() -> Result<Self> {
+        let subscribe = || {
+            let socket = Socket::new(NETLINK_ROUTE)?;
+            socket.bind_auto()?;
+            socket.add_membership(RTNLGRP_IPV4_RULE)?;
+            socket.add_membership(RTNLGRP_IPV6_RULE)?;
+            socket.set_nonblocking(true).map(|()| Self(socket))
+        };
+        subscribe().context("cannot watch the container's routing rules")
+    }
+
+    /// Calls `changed` after each change. Returns only if the socket fails.
+    pub(super) async fn follow(self, changed: impl Fn()) -> io::Result<()> {
+        let socket = TokioSocket::from_socket(self.0)?;
+        loop {
+            // `ENOBUFS` says that notifications have been lost.
+            if let Err(error) = socket.recv(&mut [0]).await
+                && error.raw_os_error() != Some(ENOBUFS)
+            {
+                return Err(error);
+            }
+            // The limit ends the loop under a flood.
+            let waiting = std::iter::repeat_with(|| socket.socket_ref().recv(&mut [0], 0));
+            waiting.take(1024).map_while(Result::ok).for_each(drop);
+            changed();
+            sleep(RULES_PAUSE).await;
+        }
     }
 }

@@ -1,205 +1,263 @@
-//! Enters the network namespaces of containers, and brings them into their desired state.
+//! The only writer into the network namespaces of containers: it brings one into the desired state
+//! that `sandbox.rs` hands out. A small pool of workers calls it, and so does `Join`.
 
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
 use std::thread;
-use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow, ensure};
-use ipnet::IpNet;
-use nix::ifaddrs::getifaddrs;
-use nix::sched::{CloneFlags, setns};
-use nix::sys::statfs::{NSFS_MAGIC, fstatfs};
-use tokio::time::Instant;
+use anyhow::{Context as _, Result, ensure};
+use futures_util::future::select_all;
+use tokio::task::{JoinSet, spawn_blocking};
+use weft_nftables::Session;
 
 use super::further;
-use super::resolver::{self, Resolvers};
-use crate::inspected::Sandbox;
-use crate::sandboxes::Setup;
+use super::netlink::Netlink;
+use super::netns::{Netns, interfaces};
+use super::resolver::{Resolvers, Running};
+use super::routing::{self, RuleChanges};
+use super::store::{Store, lock};
+use crate::link::Placement;
+use crate::routing::Observed;
+use crate::sandbox::{Desired, Outcome, Part, Scope};
 
-/// How long the namespace of a starting container is awaited. `reconcile` sets up a later one.
-const APPEAR_TIMEOUT: Duration = Duration::from_secs(60);
-/// The shortest and the longest pause between two looks for it.
-const LOOK_INTERVAL: [Duration; 2] = [Duration::from_millis(1), Duration::from_millis(10)];
-/// How long a failure must last to be reported. A container that has just stopped causes one.
-const REPORT_AFTER: Duration = Duration::from_secs(3);
+/// How many sandboxes are converged or closed at once. The kernel takes milliseconds to remove a
+/// table, mostly waiting.
+const WORKERS: usize = 16;
 
-/// An open network namespace.
-pub(super) struct Netns(File);
+/// The owner of all sandboxes.
+pub(crate) struct Owner {
+    pub(super) store: Arc<Store>,
+    pub(super) resolvers: Resolvers,
+    /// By the key of the sandbox, except for those that are being converged.
+    open: Mutex<BTreeMap<PathBuf, Open>>,
+}
 
-impl Netns {
-    /// Opens the first of these paths that is a namespace. Docker creates an empty file before it
-    /// mounts one there.
-    pub(super) fn open(paths: &[PathBuf]) -> Option<Self> {
-        let is_namespace =
-            |file: &File| fstatfs(file).is_ok_and(|found| found.filesystem_type() == NSFS_MAGIC);
-        let mut files = paths.iter().filter_map(|path| File::open(path).ok());
-        files.find(is_namespace).map(Self)
-    }
+/// What the plugin holds in a namespace. It keeps that alive, so it ends with the last endpoint.
+struct Open {
+    netns: Arc<Netns>,
+    netlink: Netlink,
+    /// The addresses as of the last look.
+    found: Observed,
+    stub: Option<Running>,
+    /// The task that follows the container's routing rules, if it has Weft's.
+    watcher: JoinSet<()>,
+}
 
-    /// Waits for a namespace while it `is_wanted`.
-    pub(super) fn wait(paths: &[PathBuf], is_wanted: impl Fn() -> bool) -> Option<Self> {
-        let start = Instant::now();
-        while start.elapsed() < APPEAR_TIMEOUT && is_wanted() {
-            if let Some(netns) = Self::open(paths) {
-                return Some(netns);
-            }
-            // A start that is slow so far also leaves more time before the container runs.
-            let [shortest, longest] = LOOK_INTERVAL;
-            #[expect(
-                clippy::disallowed_methods,
-                reason = "a mount in another mount namespace causes no event"
-            )]
-            thread::sleep((start.elapsed() / 200).clamp(shortest, longest));
+impl Owner {
+    pub(super) fn new(store: Arc<Store>, resolvers: Resolvers) -> Self {
+        Self {
+            store,
+            resolvers,
+            open: Mutex::default(),
         }
-        None
     }
 
-    /// Whether Docker has configured an interface whose subnet has this address.
-    pub(super) fn has_subnet_of(&self, address: IpNet) -> Result<bool> {
-        self.within(|| {
-            let mut interfaces = getifaddrs()?;
-            Ok(interfaces.any(|one| {
-                let own = one.address.and_then(|own| Some(own.as_sockaddr_in()?.ip()));
-                own.is_some_and(|own| address.contains(&std::net::IpAddr::V4(own)))
-                    && !further::is_ours(&one.interface_name)
-            }))
-        })
+    /// Keeps all sandboxes in their desired state. Returns only if a worker has panicked.
+    pub(crate) async fn run(self: &Arc<Self>) -> Result<()> {
+        let workers = (0..WORKERS).map(|_| {
+            let owner = Arc::clone(self);
+            spawn_blocking(move || {
+                loop {
+                    owner.converge(&owner.store.take_next());
+                }
+            })
+        });
+        let (ended, ..): (Result<(), _>, _, _) = select_all(workers).await;
+        ended.context("cannot keep the containers' namespaces")
     }
 
-    fn has_address(&self, address: IpNet) -> Result<bool> {
-        self.within(|| {
-            let mut all = getifaddrs()?.filter_map(|one| one.address);
-            Ok(all.any(|own| {
-                own.as_sockaddr_in()
-                    .is_some_and(|own| address.addr() == own.ip())
-            }))
-        })
-    }
-
-    /// Sets it up. The resolver goes first, because the container may be about to start.
-    pub(super) fn apply(&self, setup: &Setup, resolvers: &Resolvers) -> Result<()> {
-        let redirected = match &setup.resolver {
-            Some(resolver) => self.within(|| resolvers.apply(resolver)),
-            None => Ok(()),
+    /// Converges one sandbox at once. Fails if the container must not go on as it is.
+    pub(super) fn converge_now(&self, key: &Path) -> Result<(), String> {
+        let mut failures = match self.store.take(key) {
+            Some(desired) => self.converge(&desired),
+            None => BTreeMap::new(),
         };
-        for link in &setup.links {
-            further::move_in(link, &self.0)?;
-            self.within(|| further::configure(link))?;
+        failures.remove(&Part::Replies);
+        failures.into_values().next().map_or(Ok(()), Err)
+    }
+
+    /// Ends all stubs, because the plugin stops.
+    pub(crate) fn stop(&self) {
+        let open = Mutex::new(std::mem::take(&mut *lock(&self.open)));
+        let next = || lock(&open).pop_first();
+        let close = || {
+            let stubs = std::iter::from_fn(next).filter_map(|(_, open)| open.stub);
+            stubs.for_each(Running::suspend);
+        };
+        thread::scope(|scope| (0..WORKERS).for_each(|_| drop(scope.spawn(close))));
+    }
+
+    /// Converges a sandbox that the store has handed out, and gives it back.
+    fn converge(&self, desired: &Desired) -> BTreeMap<Part, String> {
+        let mut open = lock(&self.open).remove(&desired.key);
+        let outcome = self.look(&mut open, desired).unwrap_or_else(|error| {
+            let failure = |part| (part, format!("{error:#}"));
+            let dns = desired.resolver.is_enabled.then_some(Part::Dns);
+            Outcome {
+                failures: dns
+                    .into_iter()
+                    .chain([Part::Routing])
+                    .map(failure)
+                    .collect(),
+                ..Outcome::default()
+            }
+        });
+        if let Some(open) = open.filter(|_| desired.routing.links().next().is_some()) {
+            lock(&self.open).insert(desired.key.clone(), open);
         }
-        redirected
+        let failures = outcome.failures.clone();
+        if !failures.is_empty() {
+            tracing::debug!(key = %desired.key.display(), ?failures, "cannot set up a container");
+        }
+        self.store
+            .edit(|sandboxes, now| sandboxes.handle_outcome(desired, outcome, now));
+        failures
     }
 
-    fn inode(&self) -> Result<u64> {
-        Ok(self.0.metadata()?.ino())
+    fn look(&self, open: &mut Option<Open>, desired: &Desired) -> Result<Outcome> {
+        if let (Some(open), Scope::Members(members)) = (&mut *open, &desired.scope) {
+            let steps = desired.routing.plan_members(members, &open.found);
+            routing::apply(&steps, &mut open.netlink)?;
+            return Ok(Outcome::default());
+        }
+        if desired.routing.links().next().is_some() {
+            reopen(open, desired)?;
+        }
+        let Some(open) = open else {
+            return Ok(Outcome {
+                is_urgent: true,
+                ..Outcome::default()
+            });
+        };
+
+        let netns = Arc::clone(&open.netns);
+        let mut outcome = Outcome::default();
+        let mut note = |part, result: Result<()>| {
+            if let Err(error) = result {
+                outcome.failures.insert(part, format!("{error:#}"));
+            }
+        };
+        let endpoints = &desired.routing.connections.endpoints;
+        netns.within(|| {
+            // The resolver goes first, because the container may be about to start.
+            let session = Session::open();
+            let dns = &desired.resolver;
+            let served = self
+                .resolvers
+                .converge(&mut open.stub, &netns, dns, &session);
+            note(Part::Dns, served);
+            let routed = self.route(open, desired);
+            if routed.is_ok() {
+                let translated =
+                    routing::translate_replies(&desired.routing, &open.found, &session);
+                note(Part::Replies, translated);
+            }
+            note(Part::Routing, routed);
+            Ok(())
+        })?;
+
+        let found = &open.found;
+        let present = endpoints
+            .iter()
+            .filter(|own| found.ifindex(&own.link).is_some());
+        outcome.present = present.map(|own| own.id().to_owned()).collect();
+        outcome.is_ready = desired.routing.is_ready(found);
+        outcome.is_urgent = endpoints.len() > 1 && desired.routing.awaited(found).next().is_some();
+        Ok(outcome)
     }
 
-    /// Runs `work` on a thread in this namespace.
-    pub(super) fn within<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
-        thread::scope(|scope| {
-            let entered = || {
-                setns(&self.0, CloneFlags::CLONE_NEWNET)
-                    .context("cannot enter the container's namespace")?;
-                work()
-            };
-            let ended = thread::Builder::new()
-                .name("sandbox".to_owned())
-                .spawn_scoped(scope, entered)?;
-            ended
-                .join()
-                .unwrap_or_else(|_| Err(anyhow!("the thread in a container's namespace panicked")))
-        })
+    /// Converges the interfaces, routes and rules. This thread is in the container's namespace.
+    fn route(&self, open: &mut Open, desired: &Desired) -> Result<()> {
+        let routing = &desired.routing;
+        let endpoints = routing.connections.endpoints.iter();
+        let further = endpoints.filter(|endpoint| endpoint.placement == Placement::Plugin);
+        let absent = further.filter(|endpoint| open.found.ifindex(&endpoint.link).is_none());
+        for endpoint in absent {
+            let moved = || further::move_in(&endpoint.link, &open.netns);
+            self.resolvers.home().within(moved)?;
+        }
+        let mut all = interfaces()?;
+        let mut has_changed = false;
+        for link in routing.links() {
+            has_changed |= further::configure(link, &all, &mut open.netlink)?;
+        }
+        if has_changed {
+            all = interfaces()?;
+        }
+
+        let found = routing::observe(&all, &mut open.netlink)?;
+        if routing.has_several(&found) {
+            further::ignore_foreign_arp()?;
+            self.watch_rules(open, &desired.key)?;
+        }
+        for (address, _) in routing.published().filter(|(own, _)| own.is_ipv4()) {
+            let mut holders = all.iter().filter(|own| own.addresses.contains(&address));
+            holders.try_for_each(routing::loosen_rp_filter)?;
+        }
+        let steps = routing.plan(&found);
+        open.found = Observed {
+            addresses: found.addresses,
+            default_route: found.default_route,
+            ..Observed::default()
+        };
+        routing::apply(&steps, &mut open.netlink)
+    }
+
+    /// Makes the sandbox due whenever its routing rules change.
+    fn watch_rules(&self, open: &mut Open, key: &Path) -> Result<()> {
+        if open.watcher.try_join_next().is_none() && !open.watcher.is_empty() {
+            return Ok(());
+        }
+        let changes = RuleChanges::open()?;
+        let store = Arc::clone(&self.store);
+        let key = key.to_owned();
+        let changed = move || store.edit(|sandboxes, now| sandboxes.handle_outdated(&key, now));
+        // The rules have been read before the subscription.
+        changed();
+        let follow = async move {
+            if let Err(error) = changes.follow(changed).await {
+                tracing::debug!(%error, "cannot follow a container's routing rules");
+            }
+        };
+        open.watcher.spawn_on(follow, self.resolvers.runtime());
+        Ok(())
     }
 }
 
-/// Returns the paths of the sandbox that Docker calls `key`: in the plugin's mount namespace, and
-/// in that of Docker's process.
-pub(super) fn paths(key: &str, docker: Option<i32>) -> Vec<PathBuf> {
-    // The link from /var/run to /run would lead back into the plugin's namespace.
-    let direct = match Path::new(key).strip_prefix("/var/run") {
-        Ok(rest) => format!("/run/{}", rest.display()),
-        Err(_) => key.to_owned(),
+/// Opens the namespace unless that is done. It stays closed while a starting container has none.
+fn reopen(open: &mut Option<Open>, desired: &Desired) -> Result<()> {
+    let netns = match (Netns::open(&desired.paths), &*open, &desired.process) {
+        (Some(netns), Some(open), _) if netns.is(&open.netns) => return Ok(()),
+        (Some(netns), ..) => netns,
+        (None, None, Some(process)) => open_by_process(process, desired)?,
+        (None, ..) => return Ok(()),
     };
-    let of_docker = docker.map(|pid| format!("/proc/{pid}/root{direct}").into());
-    [key.into()].into_iter().chain(of_docker).collect()
+    *open = Some(Open {
+        netlink: netns.within(|| Ok(Netlink::open()?))?,
+        netns: Arc::new(netns),
+        found: Observed::default(),
+        stub: None,
+        watcher: JoinSet::new(),
+    });
+    Ok(())
 }
 
-/// What has been set up in the running containers.
-#[derive(Default)]
-pub(super) struct Configured {
-    /// By the paths of the sandbox. One that is missing may have been set up by an earlier run of
-    /// the plugin, or for its start.
-    done: BTreeMap<[PathBuf; 2], Done>,
-    /// Since when, and why, a sandbox cannot be set up, by [`Sandbox::id`].
-    failed: BTreeMap<String, (Instant, String)>,
-}
-
-struct Done {
-    setup: Setup,
-    inode: u64,
-}
-
-impl Configured {
-    /// Sets up the sandboxes that differ. The next call retries a failure.
-    pub(super) fn update(&mut self, desired: Vec<(Sandbox, Setup)>, resolvers: &Resolvers) {
-        let mut before = std::mem::take(self);
-        for (sandbox, setup) in desired {
-            let done = before.done.remove(&sandbox.paths);
-            let result = match done {
-                Some(done) if done.setup == setup => Ok(done),
-                _ => apply(&sandbox, setup, resolvers),
-            };
-            match result {
-                Ok(done) => {
-                    self.done.insert(sandbox.paths, done);
-                }
-                Err(error) => {
-                    let error = format!("{error:#}");
-                    tracing::debug!(id = sandbox.id, error, "cannot set up a container");
-                    let known = before.failed.remove(&sandbox.id);
-                    let since = known.map_or_else(Instant::now, |(since, _)| since);
-                    self.failed.insert(sandbox.id, (since, error));
-                }
-            }
-        }
-        for (paths, done) in before.done {
-            if let Err(error) = restore(&paths, &done) {
-                let error = format!("{error:#}");
-                tracing::warn!(error, "cannot give a container Docker's resolver back");
-            }
-        }
-    }
-
-    /// Returns the failures that have lasted.
-    pub(super) fn failures(&self) -> BTreeMap<String, String> {
-        let all = self.failed.iter();
-        all.filter(|(_, (since, _))| since.elapsed() >= REPORT_AFTER)
-            .map(|(id, (_, error))| (id.clone(), error.clone()))
-            .collect()
-    }
-}
-
-fn apply(sandbox: &Sandbox, setup: Setup, resolvers: &Resolvers) -> Result<Done> {
-    let [key, _] = &sandbox.paths;
-    let netns = Netns::open(&sandbox.paths)
-        .with_context(|| format!("cannot open the namespace {}", key.display()))?;
-    // The ID of the container's process may have passed to another.
-    let mut is_same = false;
-    for address in sandbox.links.iter().flat_map(|link| link.addresses.first()) {
-        is_same = is_same || netns.has_address(*address)?;
-    }
-    ensure!(is_same, "the container has none of its addresses");
-    netns.apply(&setup, resolvers)?;
-    let inode = netns.inode()?;
-    Ok(Done { setup, inode })
-}
-
-/// Ends the confinement of a container that has left its last Weft network, if it still runs.
-fn restore(paths: &[PathBuf], done: &Done) -> Result<()> {
-    match Netns::open(paths) {
-        Some(netns) if netns.inode()? == done.inode => netns.within(resolver::release),
-        _ => Ok(()),
-    }
+/// Opens the namespace of a container's process, whose ID may have passed to another.
+fn open_by_process(process: &Path, desired: &Desired) -> Result<Netns> {
+    let netns = Netns::open(&[process.to_owned()]).with_context(|| {
+        format!(
+            "cannot open its network namespace {}",
+            desired.key.display()
+        )
+    })?;
+    let all = netns.within(interfaces)?;
+    let mut own = desired.routing.links().flat_map(|link| &link.addresses);
+    ensure!(
+        own.any(|own| all
+            .iter()
+            .any(|found| found.addresses.contains(&own.addr()))),
+        "its network namespace has none of its addresses"
+    );
+    Ok(netns)
 }

@@ -10,7 +10,7 @@ use weft_api::{DISCOVER_LABEL, IgnoredOption, Listing};
 use super::Container;
 
 impl Container {
-    /// Returns the container's listing for `endpoint`, a placeholder from `driver::netns`.
+    /// Returns the container's listing for `endpoint`, a placeholder from `ids::netns`.
     pub(crate) fn listing(&self, endpoint: &str) -> Option<Listing> {
         let listing = Listing::of(self.config.labels.as_ref()?)?;
         if self.image_labels().contains(DISCOVER_LABEL) {

@@ -31,7 +31,7 @@ impl Neighbours<'_> {
 }
 
 impl Container {
-    /// Returns the options that do not work for `endpoint`, a placeholder from `driver::netns`.
+    /// Returns the options that do not work for `endpoint`, a placeholder from `ids::netns`.
     pub(crate) fn ignored_options(
         &self,
         endpoint: &str,

@@ -8,64 +8,71 @@
 //! ip route add default via <the host's bridge address> dev eth0 onlink table T
 //! ```
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use super::{Desired, Observed};
+use ipnet::IpNet;
+use weft_api::ReplyRoute;
+use weft_routing::{Action, Route, RoutingRule};
+
+use super::{Desired, METRIC, Observed, Step};
 
 /// The priority of the rules.
-pub(crate) const PRIORITY: u32 = 32_800;
+const PRIORITY: u32 = 32_800;
 /// An interface's table has this number plus its ifindex.
 const TABLES: u32 = 0x0067_0000;
 /// The kernel refuses the highest port in a rule.
 const LAST_PORT: u16 = u16::MAX - 1;
 
-/// A rule for the packets from a range of ports.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct PortRule {
-    pub(crate) is_ipv4: bool,
-    pub(crate) protocol: u8,
-    pub(crate) first: u16,
-    pub(crate) last: u16,
-    pub(crate) table: u32,
-}
-
-/// The rules and the routes of a backend.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct ReplyRouting {
-    pub(crate) rules: BTreeSet<PortRule>,
-    /// The table of each default route, by its ifindex and its next hop.
-    pub(crate) routes: BTreeMap<(u32, IpAddr), u32>,
-}
-
 impl Desired {
-    /// Returns the routing of replies; `None` if the container neither needs nor has any.
-    pub(crate) fn reply_routing(&self, found: &Observed) -> Option<ReplyRouting> {
-        let mut routing = ReplyRouting::default();
-        for (address, route) in &self.published {
-            let Some(&ifindex) = found.addresses.get(address) else {
+    /// Returns the container's addresses to which `weft publish` forwards.
+    pub(crate) fn published(&self) -> impl Iterator<Item = (IpAddr, &ReplyRoute)> {
+        let own = self.links().flat_map(|link| &link.addresses);
+        own.filter_map(|own| Some((own.addr(), self.members.published.get(&own.addr())?)))
+    }
+
+    pub(super) fn plan_published(&self, found: &Observed) -> Vec<Step> {
+        let mut steps = Vec::new();
+        let mut wanted = BTreeSet::new();
+        for (address, reply) in self.published() {
+            let Some(&ifindex) = found.addresses.get(&address) else {
                 continue;
             };
             let table = TABLES.saturating_add(ifindex);
-            routing.routes.insert((ifindex, route.gateway), table);
-            let ports = route.ports.iter();
+            let route = Route {
+                table,
+                destination: IpNet::new_assert(address, 0).trunc(),
+                metric: METRIC,
+                ifindex: Some(ifindex),
+                gateway: Some(reply.gateway),
+                ..Route::default()
+            };
+            if !found.routes.contains(&route) {
+                steps.push(Step::AddRoute(route));
+            }
+            let ports = reply.ports.iter();
             for &(protocol, first, last) in ports.filter(|(_, first, _)| *first <= LAST_PORT) {
-                routing.rules.insert(PortRule {
+                wanted.insert(RoutingRule {
+                    action: Action::Lookup,
+                    priority: PRIORITY,
                     is_ipv4: address.is_ipv4(),
-                    protocol,
-                    first,
-                    last: last.min(LAST_PORT),
                     table,
+                    protocol: Some(protocol),
+                    source_port: Some(first),
+                    last_source_port: Some(last.min(LAST_PORT)).filter(|last| *last != first),
+                    ..RoutingRule::default()
                 });
             }
         }
-        let mut rules = found.routing.rules.iter();
-        let has_rules = rules.any(|rule| is_ours(rule.priority, rule.table));
-        (has_rules || !routing.routes.is_empty()).then_some(routing)
-    }
-}
 
-/// Whether a rule with this priority and table is a [`PortRule`], and not the container's own.
-pub(crate) fn is_ours(priority: u32, table: u32) -> bool {
-    priority == PRIORITY && table > TABLES
+        let rules = found.rules.iter();
+        let own = rules.filter(|rule| rule.priority == PRIORITY && rule.table > TABLES);
+        let own = BTreeSet::from_iter(own.cloned());
+        steps.extend(wanted.difference(&own).cloned().map(Step::AddRule));
+        // Before the router has answered, the rules of the plugin's last run stay.
+        if self.members.is_complete || !wanted.is_empty() {
+            steps.extend(own.difference(&wanted).cloned().map(Step::RemoveRule));
+        }
+        steps
+    }
 }

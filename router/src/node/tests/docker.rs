@@ -108,10 +108,13 @@ fn an_alias_in_another_namespace_and_a_container_without_a_resolver_are_reported
 
     bench.call(Request::DockerHeartbeat(DockerHeartbeat {
         without_dns: ["c1".to_owned()].into(),
+        sandbox_failures: [("c2".to_owned(), "cannot add a route".to_owned())].into(),
         ..DockerHeartbeat::default()
     }));
     let problem = bench.assert_problem(Code::DockerWithoutDns);
     assert_eq!(problem.subject, "app.shop");
+    let problem = bench.assert_problem(Code::DockerOptionIgnored);
+    assert!(problem.subject == "db.blog" && problem.message.ends_with("cannot add a route"));
 }
 
 #[test]

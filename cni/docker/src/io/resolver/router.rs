@@ -11,8 +11,8 @@ use tokio::net::UnixStream;
 use tokio::time::{Instant, sleep, timeout_at};
 use weft_api::{DNS_FRAME_LIMIT, DnsQuestion, DnsVerdict, dns_socket};
 
-use super::lock;
-use crate::io::docker::Docker;
+use super::super::docker::Docker;
+use super::super::store::lock;
 
 /// How long a lookup waits for a router that restarts, or for the names of its own container. The
 /// C library waits five seconds for a response.

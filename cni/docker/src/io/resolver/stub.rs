@@ -3,14 +3,12 @@
 //! Like Docker's resolver, it listens on ports that the kernel chooses, so that the container's own
 //! server can have port 53.
 
-use std::fs::File;
 use std::io;
 use std::net::{SocketAddr, SocketAddrV4};
 use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
-use nix::sched::{CloneFlags, setns};
 use nix::sys::socket::{
     AddressFamily, Backlog, SockFlag, SockType, SockaddrIn, bind, listen, setsockopt, socket,
     sockopt,
@@ -22,7 +20,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use weft_api::DNS_ADDRESS;
 
-use super::lock;
+use super::super::netns::Netns;
+use super::super::store::lock;
 use super::router::Router;
 use super::tables::{DNS_PORT, RESOLVER, STUB_SOURCE};
 use crate::dns::{Next, Resolver, failure, is_query};
@@ -78,8 +77,8 @@ pub(super) struct Stub {
     pub(super) router: Arc<Router>,
     pub(super) turn: Mutex<()>,
     /// The network namespaces of the container and of the plugin.
-    pub(super) netns: Arc<File>,
-    pub(super) home: Arc<File>,
+    pub(super) netns: Arc<Netns>,
+    pub(super) home: Arc<Netns>,
     /// The mark of the queries that the redirection leaves to Docker.
     pub(super) mark: u32,
     /// The socket of the last UDP query that Docker has answered, and when that was.
@@ -156,7 +155,7 @@ impl Stub {
 
     async fn answer(&self, query: &[u8], by_tcp: bool) -> Vec<u8> {
         let resolver = Arc::clone(&self.resolver.borrow());
-        let addresses = resolver.addresses.values().copied().collect();
+        let addresses = resolver.addresses.clone();
         let verdict = self.router.ask(addresses, query, by_tcp, &self.turn).await;
         // Docker may have described the container while the router was asked.
         let resolver = Arc::clone(&self.resolver.borrow());
@@ -208,9 +207,9 @@ impl Stub {
 
     /// Opens a socket for `server` in the container's namespace.
     fn open(&self, kind: SockType, server: SocketAddr) -> io::Result<OwnedFd> {
-        setns(&*self.netns, CloneFlags::CLONE_NEWNET)?;
+        self.netns.enter()?;
         let opened = open(kind);
-        setns(&*self.home, CloneFlags::CLONE_NEWNET)?;
+        self.home.enter()?;
         let socket = opened?;
         setsockopt(&socket, sockopt::Mark, &self.mark)?;
         if server.ip() == RESOLVER {

@@ -37,6 +37,8 @@ const SNAT: i32 = 99;
 /// The table `weftstub`. The kernel removes it with the plugin's socket, also after a crash.
 pub(super) struct Redirection {
     connection: Connection,
+    /// The table, if the kernel cannot keep others from deleting it.
+    unowned: Option<Table>,
     /// The mark of the stub's own queries. A container may set marks too, so it is a secret.
     pub(super) mark: u32,
 }
@@ -54,11 +56,27 @@ impl Redirection {
 
         let mut connection = Connection::open(id("weftstub"));
         // Linux before 5.12 has no owned tables. There, a crash leaves it until the next start.
-        if connection.create_transient(&table).is_err() {
-            connection.converge(|found| Table::plan(Some(&table), found, WHAT, "to the stub"))?;
-        }
+        let unowned = connection
+            .create_transient(&table)
+            .is_err()
+            .then_some(table);
+        let mut redirection = Self {
+            connection,
+            unowned,
+            mark,
+        };
+        redirection.repair()?;
         forget_clients();
-        Ok(Self { connection, mark })
+        Ok(redirection)
+    }
+
+    /// Writes it again if the container has deleted it.
+    pub(super) fn repair(&mut self) -> Result<()> {
+        if let Some(table) = &self.unowned {
+            let plan = |found: Option<&Table>| Table::plan(Some(table), found, WHAT, "to the stub");
+            self.connection.converge(plan)?;
+        }
+        Ok(())
     }
 
     /// Removes it. This thread must be in its namespace.
@@ -70,13 +88,9 @@ impl Redirection {
 }
 
 /// The tables that outlast the plugin, in the namespace of this thread.
-pub(super) struct Tables(Session);
+pub(super) struct Tables<'a>(pub(super) &'a Session);
 
-impl Tables {
-    pub(super) fn open() -> Self {
-        Self(Session::open())
-    }
-
+impl Tables<'_> {
     /// Returns whether the container has DNS servers of its own, as this or an earlier call says.
     /// Docker reveals those of its own configuration only when it creates an endpoint.
     pub(super) fn remember_servers(&self, has_servers: bool) -> Result<bool> {
