@@ -212,7 +212,11 @@ fn crates_depend_only_on_the_allowed_crates() -> Result<()> {
         ("weft-connectivity", &["weft-api", "weft-program"]),
         ("weft-ipam", &["weft-gossip", "weft-schema"]),
         ("weft-sleeve", &["weft-gossip", "weft-mac"]),
-        ("weft-dns", &["weft-api", "weft-gossip", "weft-policy"]),
+        ("weft-dns-message", &["weft-api"]),
+        (
+            "weft-dns",
+            &["weft-api", "weft-dns-message", "weft-gossip", "weft-policy"],
+        ),
         (
             "weft-router",
             &[
@@ -246,7 +250,13 @@ fn crates_depend_only_on_the_allowed_crates() -> Result<()> {
         ("weft-cni", &["weft-api"]),
         (
             "weft-docker",
-            &["weft-api", "weft-nftables", "weft-program", "weft-routing"],
+            &[
+                "weft-api",
+                "weft-dns-message",
+                "weft-nftables",
+                "weft-program",
+                "weft-routing",
+            ],
         ),
         (
             "weft-kube",

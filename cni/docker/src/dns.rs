@@ -11,25 +11,28 @@
 //! none do. So a restricted query goes to the router's server instead, which refuses it, or asks
 //! only the resolvers that are allowed.
 
+mod memory;
+mod names;
+
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
+use ipnet::Ipv4Net;
 use weft_api::DnsVerdict;
+use weft_dns_message::Question;
 
-/// The length of the header of a DNS message, in bytes.
-const HEADER: usize = 12;
-/// The bits of the header's third and fourth bytes (RFC 1035, section 4.1.1).
-const QR: u8 = 0x80;
-const RA: u8 = 0x80;
-const SERVFAIL: u8 = 2;
+pub(crate) use memory::{Asked, Memory};
+pub(crate) use names::{Names, forms};
 
 /// What the plugin knows of a container's DNS.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Resolver {
     /// Whether the router has a DNS server. If not, the container gets no stub resolver.
     pub(crate) is_enabled: bool,
-    /// The container's addresses on Weft's networks.
-    pub(crate) addresses: Vec<Ipv4Addr>,
+    /// The container's addresses on Weft's networks, with their prefix lengths.
+    pub(crate) subnets: Vec<Ipv4Net>,
+    /// The names of those networks.
+    pub(crate) networks: BTreeSet<String>,
     /// Whether it has DNS servers of its own, so that Docker asks none of the host's.
     pub(crate) has_servers: bool,
     /// The aliases of its links, which only Docker knows.
@@ -44,6 +47,8 @@ pub(crate) struct Resolver {
 pub(crate) enum Next {
     /// Nowhere: this is its response.
     Respond(Vec<u8>),
+    /// Nowhere: it gets SERVFAIL.
+    Fail,
     Docker,
     /// The router's server on the bridge.
     Router,
@@ -51,8 +56,10 @@ pub(crate) enum Next {
 
 impl Resolver {
     /// Whether a query asks for the alias of a link, which hides a container of that name.
-    pub(crate) fn is_for_link(&self, query: &[u8]) -> bool {
-        self.link_aliases.iter().any(|alias| asks_for(query, alias))
+    fn is_for_link(&self, question: &Question) -> bool {
+        let mut aliases = self.link_aliases.iter();
+        question.is_for_addresses()
+            && aliases.any(|alias| alias.eq_ignore_ascii_case(&question.name))
     }
 
     /// Follows the router's verdict, which is `None` if the router is away.
@@ -60,7 +67,7 @@ impl Resolver {
         let is_restricted = match verdict {
             Some(DnsVerdict::Answer(response)) => return Next::Respond(response),
             Some(DnsVerdict::Foreign) => false,
-            Some(DnsVerdict::Restricted | DnsVerdict::NotYet) => true,
+            Some(DnsVerdict::Restricted | DnsVerdict::NotYet | DnsVerdict::Names(_)) => true,
             None => self.is_restricted.unwrap_or(true),
         };
         if is_restricted && !self.has_servers {
@@ -71,84 +78,11 @@ impl Resolver {
     }
 }
 
-/// Whether a message has a header, and is no response.
-pub(crate) fn is_query(message: &[u8]) -> bool {
-    message.len() >= HEADER && message[2] & QR == 0
-}
-
-/// Turns a query into its SERVFAIL response.
-pub(crate) fn failure(query: &[u8]) -> Vec<u8> {
-    let mut response = query.to_vec();
-    if let [_, _, third, fourth, ..] = &mut *response {
-        *third |= QR;
-        *fourth = RA | SERVFAIL;
-    }
-    response
-}
-
-/// Whether a query is for the addresses of this name, in upper or lower case.
-fn asks_for(query: &[u8], name: &str) -> bool {
-    const A: [u8; 3] = [0, 0, 1];
-    const AAAA: [u8; 3] = [0, 0, 28];
-
-    let mut rest = query.get(HEADER..).unwrap_or_default();
-    for label in name.split('.') {
-        let Some((&length, labels)) = rest.split_first() else {
-            return false;
-        };
-        match labels.split_at_checked(length.into()) {
-            Some((asked, after)) if asked.eq_ignore_ascii_case(label.as_bytes()) => rest = after,
-            _ => return false,
-        }
-    }
-    // The empty label that ends the name, and the type.
-    rest.starts_with(&A) || rest.starts_with(&AAAA)
+/// Returns the IPv4 address whose reverse name this is.
+pub(crate) fn reverse_address(name: &str) -> Option<Ipv4Addr> {
+    let reversed: Ipv4Addr = name.strip_suffix(".in-addr.arpa")?.parse().ok()?;
+    Some(Ipv4Addr::from_bits(reversed.to_bits().swap_bytes()))
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn query(name: &[u8]) -> Vec<u8> {
-        [b"\0\x07\x01\0\0\x01\0\0\0\0\0\0", name, b"\0\0\x01\0\x01"].concat()
-    }
-
-    #[test]
-    fn only_the_whole_alias_of_a_link_is_left_to_docker() {
-        let resolver = Resolver {
-            link_aliases: ["sql".to_owned(), "a.b".to_owned()].into(),
-            ..Resolver::default()
-        };
-        for name in [&b"\x03SQL"[..], b"\x01a\x01b"] {
-            assert!(resolver.is_for_link(&query(name)));
-        }
-        for name in [
-            &b"\x03sql\x03org"[..],
-            b"\x01a",
-            b"\x03a.b",
-            b"\xffsql",
-            b"",
-        ] {
-            assert!(!resolver.is_for_link(&query(name)));
-        }
-    }
-
-    #[test]
-    fn docker_forwards_no_restricted_query_from_the_host_even_while_the_router_is_away() {
-        let next = |has_servers, is_restricted, verdict| {
-            let resolver = Resolver {
-                has_servers,
-                is_restricted,
-                ..Resolver::default()
-            };
-            resolver.next(verdict)
-        };
-        let restricted = || Some(DnsVerdict::Restricted);
-        assert_eq!(next(false, Some(false), restricted()), Next::Router);
-        assert_eq!(next(false, Some(true), None), Next::Router);
-        assert_eq!(next(false, None, None), Next::Router);
-        assert_eq!(next(false, Some(false), None), Next::Docker);
-        assert_eq!(next(true, Some(true), restricted()), Next::Docker);
-        assert_eq!(next(false, None, Some(DnsVerdict::Foreign)), Next::Docker);
-    }
-}
+mod tests;

@@ -220,6 +220,7 @@ impl Inspected {
                 process,
                 is_internal: first.registration.is_internal,
                 link_aliases: self.container.link_aliases(neighbours),
+                names: self.container.docker_names(),
             },
         })
     }

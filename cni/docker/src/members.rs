@@ -237,6 +237,17 @@ impl Container {
         Some(names.confine_except(&[name, short_id, service]))
     }
 
+    /// Returns the names that Docker's resolver has for each endpoint, by its short ID.
+    pub(crate) fn docker_names(&self) -> BTreeMap<String, BTreeSet<String>> {
+        let names = |connection: &Connection| {
+            let aliases = connection.aliases.iter().chain(&connection.dns_names);
+            let all = aliases.flatten().chain([&self.name]);
+            let all = all.map(|name| name.trim_start_matches('/').to_ascii_lowercase());
+            (short(&connection.endpoint).to_owned(), all.collect())
+        };
+        self.settings.networks.values().map(names).collect()
+    }
+
     /// Returns the container's endpoints on Weft's networks, as placeholders from [`netns`]. They
     /// are in the order in which Docker's resolver searches the networks.
     pub(crate) fn weft_connections<'a>(

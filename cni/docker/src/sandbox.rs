@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 use weft_api::DockerMembers;
 
-use crate::dns::Resolver;
+use crate::dns::{Resolver, forms, reverse_address};
 use crate::link::{Endpoint, Link, Placement};
 use crate::routing::{self, Connections, Port, changed_members};
 use schedule::Schedule;
@@ -71,6 +71,8 @@ pub(crate) struct Details {
     /// Whether all its networks are internal.
     pub(crate) is_internal: bool,
     pub(crate) link_aliases: BTreeSet<String>,
+    /// The names that Docker's resolver has for each of its endpoints, in lower case.
+    pub(crate) names: BTreeMap<String, BTreeSet<String>>,
 }
 
 /// The desired state of a sandbox.
@@ -132,11 +134,15 @@ impl Known {
 
     fn resolver(&self, restricted: Option<&BTreeSet<String>>) -> Resolver {
         let endpoints = self.connections.endpoints.iter();
-        let addresses = endpoints.filter_map(|endpoint| Some(endpoint.link.ipv4()?.addr()));
+        let subnets = endpoints
+            .clone()
+            .filter_map(|endpoint| endpoint.link.ipv4());
+        let networks = endpoints.map(|endpoint| endpoint.network.name.clone());
         let details = self.details.as_ref();
         Resolver {
             is_enabled: self.has_dns,
-            addresses: addresses.collect(),
+            subnets: subnets.collect(),
+            networks: networks.collect(),
             has_servers: self.has_dns_servers,
             link_aliases: details
                 .map(|own| own.link_aliases.clone())
@@ -373,6 +379,25 @@ impl Sandboxes {
             let id = described.or_else(|| Some(&sandbox.endpoints().first()?.link.attachment));
             let failures = sandbox.schedule.lasting_failures();
             failures.filter_map(move |(part, error)| Some((id?.as_str(), part, error)))
+        })
+    }
+
+    /// Whether Docker's resolver has a name itself, for a client on these networks.
+    pub(crate) fn is_local(&self, name: &str, networks: &BTreeSet<String>) -> bool {
+        let address = reverse_address(name);
+        self.by_key.values().any(|sandbox| {
+            let details = sandbox.known.details.as_ref();
+            let endpoints = sandbox.endpoints().iter();
+            let mut seen = endpoints.filter(|endpoint| networks.contains(&endpoint.network.name));
+            seen.any(|endpoint| {
+                let own = details.and_then(|details| details.names.get(endpoint.id()));
+                let mut asked = forms(name, [&endpoint.network.name]);
+                own.is_some_and(|own| asked.any(|name| own.contains(name)))
+                    || endpoint
+                        .link
+                        .ipv4()
+                        .is_some_and(|own| Some(own.addr()) == address)
+            })
         })
     }
 

@@ -5,8 +5,10 @@
 //!
 //! ```text
 //! question   flags 1 | count 1 | count × IPv4 address 4 | the DNS query
-//! verdict    kind 1 | the DNS response, if any
+//! verdict    kind 1 | the DNS response, or names with spaces between them, if any
 //! ```
+//!
+//! After [`DnsQuestion::NAMES`], a connection carries only [`DnsVerdict::Names`].
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -38,6 +40,14 @@ pub struct DnsQuestion<'a> {
 }
 
 impl<'a> DnsQuestion<'a> {
+    /// Asks for all names that Weft has or has lately had, and from then on for each new one.
+    pub const NAMES: Self = Self {
+        addresses: Vec::new(),
+        by_tcp: false,
+        may_wait: false,
+        query: &[],
+    };
+
     /// Returns the question with its length.
     pub fn encode(&self) -> Vec<u8> {
         let flags = (u8::from(self.by_tcp) * BY_TCP) | (u8::from(self.may_wait) * MAY_WAIT);
@@ -73,6 +83,8 @@ pub enum DnsVerdict {
     Restricted,
     /// The container's namespace is not known yet. Ask again.
     NotYet,
+    /// Some names of containers and machines, also wildcards.
+    Names(Vec<String>),
 }
 
 impl DnsVerdict {
@@ -83,6 +95,7 @@ impl DnsVerdict {
             Self::Foreign => frame(&[&[1]]),
             Self::Restricted => frame(&[&[2]]),
             Self::NotYet => frame(&[&[3]]),
+            Self::Names(names) => frame(&[&[4], names.join(" ").as_bytes()]),
         }
     }
 
@@ -92,6 +105,10 @@ impl DnsVerdict {
             [0, response @ ..] => Self::Answer(response.to_vec()),
             [1] => Self::Foreign,
             [3] => Self::NotYet,
+            [4, names @ ..] => {
+                let names = String::from_utf8_lossy(names);
+                Self::Names(names.split_whitespace().map(str::to_owned).collect())
+            }
             _ => Self::Restricted,
         }
     }
@@ -125,6 +142,10 @@ mod tests {
             (DnsVerdict::Foreign, &[0, 0, 0, 1, 1]),
             (DnsVerdict::Restricted, &[0, 0, 0, 1, 2]),
             (DnsVerdict::NotYet, &[0, 0, 0, 1, 3]),
+            (
+                DnsVerdict::Names(vec!["a".into(), "b".into()]),
+                b"\0\0\0\x04\x04a b",
+            ),
         ] {
             assert_eq!(verdict.encode(), bytes);
             assert_eq!(DnsVerdict::decode(&bytes[4..]), verdict);

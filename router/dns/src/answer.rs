@@ -7,15 +7,14 @@
 use std::net::IpAddr;
 
 use domain::base::iana::{Class, Opcode, OptRcode, Rcode};
-use domain::base::message_builder::{AdditionalBuilder, PushError, StaticCompressor};
+use domain::base::message_builder::{PushError, StaticCompressor};
 use domain::base::{Message, MessageBuilder, Name, RecordData as _, Rtype, Serial, Ttl};
 use domain::rdata::{A, Aaaa, AllRecordData, Ns, Ptr, Soa, ZoneRecordData};
+use weft_dns_message::{MAX_UDP_SIZE, Question, error, finish, start};
 
 use super::zone::Found;
 use super::{Scope, Zone};
 
-/// The maximum UDP response size in bytes, which avoids IP fragmentation (DNS Flag Day 2020).
-const MAX_UDP_SIZE: u16 = 1232;
 /// The maximum UDP response size without EDNS, in bytes (RFC 1035).
 const MIN_UDP_SIZE: u16 = 512;
 /// The length of an OPT record without options, in bytes (RFC 6891).
@@ -47,24 +46,26 @@ type Data = ZoneRecordData<Vec<u8>, Name<Vec<u8>>>;
 
 /// Answers a wire-format query from the zone, for a client in `scope`.
 #[must_use]
-pub fn reply(zone: &Zone, scope: Scope<'_>, query: &[u8], transport: Transport) -> Reply {
-    let Ok(query) = Message::from_octets(query) else {
+pub fn reply(zone: &Zone, scope: Scope<'_>, bytes: &[u8], transport: Transport) -> Reply {
+    let Ok(query) = Message::from_octets(bytes) else {
         return Reply::Ignore;
     };
     if query.header().qr() {
         return Reply::Ignore;
     }
     if query.header().opcode() != Opcode::QUERY {
-        return Reply::Answer(error(&query, OptRcode::NOTIMP));
+        return Reply::Answer(error(bytes, OptRcode::NOTIMP));
     }
-    let Ok(asked) = query.sole_question() else {
-        return Reply::Answer(error(&query, OptRcode::FORMERR));
+    let (Ok(asked), Some(question)) = (query.sole_question(), Question::of(bytes)) else {
+        return Reply::Answer(error(bytes, OptRcode::FORMERR));
     };
+    if question.is_public() {
+        return Reply::Forward;
+    }
 
-    let name = asked.qname().to_string().to_ascii_lowercase();
-    let kind = asked.qtype();
-    let found = match zone.find_tasks(&name, scope) {
-        None if matches!(kind, Rtype::A | Rtype::AAAA) => zone.find_addresses(&name, scope),
+    let name = &question.name;
+    let found = match zone.find_tasks(name, scope) {
+        None if question.is_for_addresses() => zone.find_addresses(name, scope),
         found => found,
     };
     let Some(found) = found else {
@@ -73,26 +74,28 @@ pub fn reply(zone: &Zone, scope: Scope<'_>, query: &[u8], transport: Transport) 
 
     // These checks follow the lookup, so that they do not apply to forwarded queries.
     if query.opt().is_some_and(|opt| opt.version() != 0) {
-        return Reply::Answer(error(&query, OptRcode::BADVERS));
+        return Reply::Answer(error(bytes, OptRcode::BADVERS));
     }
-    let is_zone_transfer = matches!(kind, Rtype::AXFR | Rtype::IXFR);
+    let is_zone_transfer = matches!(question.kind, Rtype::AXFR | Rtype::IXFR);
     if is_zone_transfer || !matches!(asked.qclass(), Class::IN | Class::ANY) {
-        return Reply::Answer(error(&query, OptRcode::REFUSED));
+        return Reply::Answer(error(bytes, OptRcode::REFUSED));
     }
 
-    let answer = authoritative(&query, &name, kind, &found, transport);
-    Reply::Answer(answer.unwrap_or_else(|_| error(&query, OptRcode::SERVFAIL)))
+    let answer = authoritative(&query, &question, &found, transport);
+    Reply::Answer(answer.unwrap_or_else(|_| error(bytes, OptRcode::SERVFAIL)))
 }
 
-/// Builds the response with the records of the type `kind` that were found for `name`.
+/// Builds the response with the records that were found for a question.
 fn authoritative(
     query: &Message<&[u8]>,
-    name: &str,
-    kind: Rtype,
+    question: &Question,
     found: &Found<'_>,
     transport: Transport,
 ) -> Result<Vec<u8>, EncodeError> {
-    let mut records = records(name, found)?;
+    // A container's name outside Weft's zones is no zone, and has no SOA or NS record.
+    let zone = Some(found.zone).filter(|_| question.is_in_zone());
+    let kind = question.kind;
+    let mut records = records(found, zone == Some(question.name.as_str()))?;
     records.retain(|record| kind == Rtype::ANY || kind == record.rtype());
     if matches!(kind, Rtype::A | Rtype::AAAA) && !records.is_empty() {
         // Most clients use the first address. Query IDs are random, so rotating by the ID spreads
@@ -107,25 +110,14 @@ fn authoritative(
         OptRcode::NXDOMAIN
     };
     let max_size = max_size(query, transport);
-    compose(query, rcode, &records, Some(found.zone), max_size)
-}
-
-/// Builds the SERVFAIL response for a query that could not be forwarded or got no upstream
-/// response.
-#[must_use]
-pub fn failure(query: &[u8]) -> Vec<u8> {
-    Message::from_octets(query)
-        .map(|query| error(&query, OptRcode::SERVFAIL))
-        .unwrap_or_default()
+    compose(query, rcode, &records, zone, max_size)
 }
 
 /// Builds the REFUSED response for a client whose network policies deny access to the host's
 /// resolvers.
 #[must_use]
 pub(crate) fn refusal(query: &[u8]) -> Vec<u8> {
-    Message::from_octets(query)
-        .map(|query| error(&query, OptRcode::REFUSED))
-        .unwrap_or_default()
+    error(query, OptRcode::REFUSED)
 }
 
 /// Whether a message from an upstream resolver is the response to this query.
@@ -183,7 +175,7 @@ pub(crate) fn truncate(response: &[u8], query: &[u8]) -> Option<Vec<u8>> {
         }
     }
     answer.clear_push_limit();
-    finish(answer.additional(), &query, whole.opt_rcode()).ok()
+    finish(answer.additional(), &query, whole.opt_rcode())
 }
 
 /// A response could not be encoded. This does not happen with valid container names.
@@ -196,8 +188,8 @@ impl From<PushError> for EncodeError {
     }
 }
 
-/// Returns all records of a name.
-fn records(name: &str, found: &Found<'_>) -> Result<Vec<Data>, EncodeError> {
+/// Returns all records of a name. Only the apex of a zone has SOA and NS records.
+fn records(found: &Found<'_>, is_apex: bool) -> Result<Vec<Data>, EncodeError> {
     let mut records: Vec<Data> = Vec::new();
     records.extend(found.addresses.iter().map(|address| match address {
         IpAddr::V4(ipv4) => Data::A(A::new(*ipv4)),
@@ -206,8 +198,7 @@ fn records(name: &str, found: &Found<'_>) -> Result<Vec<Data>, EncodeError> {
     if let Some(target) = &found.name {
         records.push(Ptr::new(parse(target)?).into());
     }
-    // Only the apex of a zone has SOA and NS records.
-    if name == found.zone {
+    if is_apex {
         records.extend([
             start_of_authority(found.zone)?,
             Ns::new(parse(found.zone)?).into(),
@@ -241,15 +232,10 @@ fn max_size(query: &Message<&[u8]>, transport: Transport) -> usize {
     }
 }
 
-/// Builds an error response without records.
-fn error(query: &Message<&[u8]>, rcode: OptRcode) -> Vec<u8> {
-    compose(query, rcode, &[], None, MIN_UDP_SIZE.into()).unwrap_or_default()
-}
-
-/// Encodes a response. Without records, it carries the zone's SOA in the authority section
-/// (RFC 2308). If the records exceed `max_size` bytes, it has those that fit and the TC bit. Most
-/// clients then retry over TCP, but musl before 1.2.4 uses what it got. `zone` is `None` for an
-/// error response, which is not authoritative.
+/// Encodes an authoritative response. Without records, it carries the SOA of the `zone`, if there
+/// is one, in the authority section (RFC 2308). If the records exceed `max_size` bytes, it has
+/// those that fit and the TC bit. Most clients then retry over TCP, but musl before 1.2.4 uses what
+/// it got.
 fn compose(
     query: &Message<&[u8]>,
     rcode: OptRcode,
@@ -257,29 +243,10 @@ fn compose(
     zone: Option<&str>,
     max_size: usize,
 ) -> Result<Vec<u8>, EncodeError> {
-    let mut message =
-        MessageBuilder::from_target(StaticCompressor::new(Vec::new())).map_err(|_| EncodeError)?;
-    let asked = query.header();
-    let header = message.header_mut();
-    header.set_id(asked.id());
-    header.set_qr(true);
-    header.set_opcode(asked.opcode());
-    header.set_rd(asked.rd());
-    header.set_ra(true);
-    header.set_aa(zone.is_some());
-    header.set_rcode(rcode.rcode());
-
-    let mut questions = message.question();
-    // Echo the question only if there is exactly one. Several questions could exceed the maximum
-    // response size.
-    let asked = query.sole_question().ok();
-    if let Some(asked) = &asked {
-        questions.push(asked)?;
-    }
-
-    let mut answer = questions.answer();
+    let mut answer = start(query, rcode).ok_or(EncodeError)?;
+    answer.header_mut().set_aa(true);
     answer.set_push_limit(max_size + 1); // The limit is exclusive.
-    if let Some(asked) = &asked {
+    if let Ok(asked) = query.sole_question() {
         for record in records {
             match answer.push((asked.qname(), TTL, record)) {
                 Err(PushError::LimitExceeded) => {
@@ -298,23 +265,7 @@ fn compose(
     {
         authority.push((parse(zone)?, TTL, start_of_authority(zone)?))?;
     }
-    finish(authority.additional(), query, rcode)
-}
-
-/// Ends a response with an OPT record if the query has one.
-fn finish(
-    mut additional: AdditionalBuilder<StaticCompressor<Vec<u8>>>,
-    query: &Message<&[u8]>,
-    rcode: OptRcode,
-) -> Result<Vec<u8>, EncodeError> {
-    if query.opt().is_some() {
-        additional.opt(|opt| {
-            opt.set_udp_payload_size(MAX_UDP_SIZE);
-            opt.set_rcode(rcode);
-            Ok(())
-        })?;
-    }
-    Ok(additional.finish().into_target())
+    finish(authority.additional(), query, rcode).ok_or(EncodeError)
 }
 
 #[cfg(test)]

@@ -59,6 +59,7 @@ struct Shared {
     /// policies deny.
     clients_set: Notify,
     forwarder: Arc<upstream::Forwarder>,
+    new_names: plugin::NewNames,
 }
 
 impl Shared {
@@ -143,7 +144,10 @@ impl NameServer {
 
     /// Replaces the named containers of a peer, which may be this host.
     pub fn update(&self, peer: PeerName, containers: Vec<Arc<Named>>) {
-        self.shared.zone_mut().replace(peer, containers);
+        let mut zone = self.shared.zone_mut();
+        let new_names = || zone.new_names(peer, &containers);
+        self.shared.new_names.report(new_names);
+        zone.replace(peer, containers);
     }
 
     /// Sets whether frames reach the containers of a peer.
@@ -153,7 +157,10 @@ impl NameServer {
 
     /// Replaces the names of machines.
     pub fn set_machines(&self, machines: Machines) {
-        self.shared.zone_mut().set_machines(machines);
+        let mut zone = self.shared.zone_mut();
+        let names = || machines.keys().cloned().collect();
+        self.shared.new_names.report(names);
+        zone.set_machines(machines);
     }
 
     /// Sets the order of the sites, nearest first.

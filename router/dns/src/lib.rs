@@ -39,10 +39,11 @@ mod scope;
 mod slots;
 mod zone;
 
-pub use answer::{Reply, Transport, failure, reply};
+pub use answer::{Reply, Transport, reply};
 pub use clients::{Client, Clients};
 pub use io::{Event, NameServer, container_resolv_conf};
 pub use scope::{Directory, Reach, Scope};
+pub use weft_dns_message::failure;
 pub use zone::former::FormerName;
 pub use zone::machines::Machines;
 pub use zone::nearest::SiteId;

@@ -1,6 +1,7 @@
 //! The names and addresses of all containers, indexed for forward and reverse lookups.
 
 pub(crate) mod former;
+mod listing;
 pub(crate) mod machines;
 pub(crate) mod nearest;
 mod tasks;
@@ -281,8 +282,7 @@ impl Zone {
             return self.find_reverse(name, network, scope);
         }
 
-        // Any other name is ours only if a container or a machine has it, or if it is withheld. It
-        // is then a zone of its own.
+        // Any other name is ours only if a container or a machine has it, or if it is withheld.
         let withheld = || self.withholds(name, scope).then(BTreeSet::new);
         let machine = self.machine(name).filter(|_| !name.contains('.'));
         let addresses = self.addresses(name, self.without_domain(name, scope), machine, scope);

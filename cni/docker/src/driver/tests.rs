@@ -360,7 +360,7 @@ fn a_starting_container_has_its_own_dns_servers_if_any_of_its_endpoints_says_so(
     assert!(resolver().is_enabled && !resolver().has_servers);
     let servers = json!({"com.docker.network.endpoint.dnsservers": ["192.0.2.9"]});
     fake.join("front", "web", servers);
-    assert!(resolver().has_servers && resolver().addresses.len() == 2);
+    assert!(resolver().has_servers && resolver().subnets.len() == 2);
 }
 
 #[test]

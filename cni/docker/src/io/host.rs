@@ -40,9 +40,10 @@ pub(crate) struct Host {
 
 impl Host {
     pub(crate) fn new(socket: PathBuf, docker: Docker) -> anyhow::Result<Self> {
-        let resolvers = Resolvers::spawn(&socket, docker.clone())?;
+        let store = Arc::<Store>::default();
+        let resolvers = Resolvers::spawn(&socket, docker.clone(), Arc::clone(&store))?;
         Ok(Self {
-            owner: Arc::new(Owner::new(Arc::default(), resolvers)),
+            owner: Arc::new(Owner::new(store, resolvers)),
             client: Client::new(socket),
             docker,
             caller: None,

@@ -7,7 +7,6 @@ mod router;
 mod stub;
 mod tables;
 
-use std::future::pending;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::thread;
@@ -20,6 +19,7 @@ use weft_nftables::Session;
 
 use super::docker::Docker;
 use super::netns::Netns;
+use super::store::Store;
 use crate::dns::Resolver;
 use router::Router;
 use stub::{Listeners, Stub};
@@ -29,6 +29,7 @@ use tables::{Redirection, Tables};
 pub(super) struct Resolvers {
     runtime: Handle,
     router: Arc<Router>,
+    store: Arc<Store>,
     home: Arc<Netns>,
 }
 
@@ -42,16 +43,18 @@ pub(super) struct Running {
 
 impl Resolvers {
     /// Starts the thread. `socket` is the router's API socket.
-    pub(super) fn spawn(socket: &Path, docker: Docker) -> Result<Self> {
+    pub(super) fn spawn(socket: &Path, docker: Docker, store: Arc<Store>) -> Result<Self> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
+        let router = Arc::new(Router::new(socket, docker));
         let resolvers = Self {
             runtime: runtime.handle().clone(),
-            router: Arc::new(Router::new(socket, docker)),
+            router: Arc::clone(&router),
+            store,
             home: Arc::new(Netns::own()?),
         };
         thread::Builder::new()
             .name("resolver".to_owned())
-            .spawn(move || runtime.block_on(pending::<()>()))?;
+            .spawn(move || runtime.block_on(router.follow_names()))?;
         Ok(resolvers)
     }
 
@@ -79,7 +82,7 @@ impl Resolvers {
         session: &Session,
     ) -> Result<()> {
         let tables = Tables(session);
-        let is_on_weft = !desired.addresses.is_empty();
+        let is_on_weft = !desired.subnets.is_empty();
         let resolver = Resolver {
             has_servers: tables.remember_servers(desired.has_servers)?,
             ..desired.clone()
@@ -91,14 +94,19 @@ impl Resolvers {
             Some(stub) if desired.is_enabled && is_on_weft => {
                 stub.resolver.send_replace(Arc::new(resolver));
                 stub.redirection.repair()?;
+                tables.keep_hold()?;
             }
             None if desired.is_enabled && is_on_weft => {
                 *running = Some(self.start(netns, resolver)?);
-                tables.release_queries()?;
+                tables.remove_hold()?;
+                tables.keep_hold()?;
             }
-            _ => running
-                .take()
-                .map_or(Ok(()), |stub| stub.redirection.remove())?,
+            _ => {
+                tables.remove_hold()?;
+                running
+                    .take()
+                    .map_or(Ok(()), |stub| stub.redirection.remove())?;
+            }
         }
         match is_confined {
             Some(is_confined) => tables.confine(is_confined),
@@ -114,6 +122,8 @@ impl Resolvers {
         let stub = Stub {
             resolver: latest,
             router: Arc::clone(&self.router),
+            store: Arc::clone(&self.store),
+            memory: Mutex::default(),
             turn: tokio::sync::Mutex::default(),
             netns: Arc::clone(netns),
             home: Arc::clone(&self.home),
@@ -137,7 +147,7 @@ impl Running {
     pub(super) fn suspend(self) {
         let suspend = || {
             self.netns.enter()?;
-            let held = Tables(&Session::open()).hold_queries();
+            let held = Tables(&Session::open()).begin_hold();
             self.redirection.remove().and(held)
         };
         if let Err(error) = suspend() {

@@ -290,7 +290,7 @@ impl World {
             return;
         };
         let stub = self.stub.as_ref().unwrap();
-        assert_eq!(stub.addresses.len(), self.joined.len());
+        assert_eq!(stub.subnets.len(), self.joined.len());
         assert_eq!(stub.is_restricted, Some(self.is_restricted));
         let kernel = self.kernel.as_ref().unwrap();
         for network in self.joined.keys() {

@@ -156,6 +156,37 @@ fn a_missing_type_is_nodata_and_a_missing_name_is_nxdomain() {
 }
 
 #[test]
+fn a_name_with_dots_hides_only_the_addresses_and_the_mail_servers_of_a_public_one() {
+    let mut zone = zone();
+    let mut proxy = Named {
+        names: ["proxy.shop".to_owned()].into(),
+        addresses: ["10.32.0.9".parse().unwrap()].into(),
+        ..Named::default()
+    };
+    proxy.registration.aliases = vec!["cloud.example".to_owned()];
+    zone.replace(PeerName::from_u64(4), vec![proxy]);
+    let scope = Scope {
+        namespace: Some("shop"),
+        ..Scope::default()
+    };
+    for kind in (1..=300).map(Rtype::from_int) {
+        for name in ["cloud.example", "proxy.shop", "nearest.proxy"] {
+            let reply = reply(&zone, scope, &query(name, kind, None), Transport::Udp);
+            let counts = match reply {
+                Reply::Answer(answer) => Some([answer[7], answer[9]]),
+                Reply::Forward | Reply::Ignore => None,
+            };
+            let is_answered = matches!(kind, Rtype::A | Rtype::AAAA | Rtype::MX);
+            let expected = is_answered.then_some([u8::from(kind == Rtype::A), 0]);
+            assert_eq!(counts, expected, "{name} {kind}");
+        }
+    }
+    for kind in [Rtype::SOA, Rtype::NS] {
+        assert_eq!(lookup("web", kind), (Rcode::NOERROR, Vec::new(), None));
+    }
+}
+
+#[test]
 fn other_names_are_forwarded() {
     for name in ["example.com", "gone", "1.1.1.1.in-addr.arpa", "."] {
         let asked = query(name, Rtype::A, Some(4096));

@@ -5,14 +5,15 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::sync::mpsc::Sender;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
+use weft_dns_message::failure;
+use weft_dns_message::io::{read, write};
 
 use super::{Event, Shared, Sockets, upstream};
-use crate::answer::{failure, refusal};
+use crate::answer::refusal;
 use crate::slots::Slots;
 use crate::{Client, Reply, Transport};
 
@@ -225,21 +226,6 @@ async fn serve_connection(mut stream: TcpStream, shared: Arc<Shared>, sender: Ip
             return;
         };
     }
-}
-
-/// Reads one message with its two-byte length prefix (RFC 1035, section 4.2.2).
-pub(super) async fn read(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
-    let mut message = vec![0; stream.read_u16().await?.into()];
-    stream.read_exact(&mut message).await?;
-    Ok(message)
-}
-
-/// Writes one message with its two-byte length prefix.
-pub(super) async fn write(stream: &mut TcpStream, message: &[u8]) -> io::Result<()> {
-    let length = u16::try_from(message.len()).map_err(io::Error::other)?;
-    stream
-        .write_all(&[&length.to_be_bytes(), message].concat())
-        .await
 }
 
 #[cfg(test)]

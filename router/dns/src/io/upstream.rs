@@ -13,8 +13,9 @@ use tokio::net::{TcpStream, UdpSocket};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
+use weft_dns_message::for_next_hop;
+use weft_dns_message::io::{read, write};
 
-use super::serve::{read, write};
 use crate::Transport;
 use crate::answer::{is_answer, is_conclusive, is_truncated, truncate};
 use crate::lookup::{Lookup, Silent, Step};
@@ -74,6 +75,7 @@ impl Forwarder {
         query: &[u8],
         transport: Transport,
     ) -> Option<Vec<u8>> {
+        let query = for_next_hop(query);
         let mut lookup = Lookup::new(resolvers);
         let mut attempts = JoinSet::new();
         loop {
@@ -109,7 +111,7 @@ impl Forwarder {
         // The resolver has recovered. `Lookup` cannot note that, because the attempt may have
         // outlived its lookup.
         self.silent().remove(&resolver);
-        (resolver, Some(response))
+        (resolver, Some(for_next_hop(&response).into_owned()))
     }
 
     /// Lets the remaining attempts of a finished lookup run on, or aborts them at

@@ -125,6 +125,12 @@ impl Former {
         self.count = self.by_name.values().map(Vec::len).sum();
     }
 
+    /// Returns each name with each of its holders.
+    pub(super) fn all(&self) -> impl Iterator<Item = (&str, &Named)> {
+        let all = self.by_name.iter();
+        all.flat_map(|(name, holders)| holders.iter().map(move |(holder, _)| (&**name, holder)))
+    }
+
     /// Forgets the names that a container has again.
     pub(super) fn handle_started(&mut self, container: &Named) {
         for name in container.short_names() {

@@ -148,7 +148,7 @@ mod tests {
                 }
                 let expected = expected.map(|address| (!has_stopped).then_some(address));
                 prop_assert_eq!(ask(&zone, asked, A), expected, "{}", asked);
-                if asked.contains('.') && !containers.contains(&(asked, "own", true)) {
+                if asked.contains('.') {
                     prop_assert_eq!(ask(&zone, asked, TXT), None, "{}", asked);
                 }
             }

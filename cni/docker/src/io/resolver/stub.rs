@@ -13,18 +13,19 @@ use nix::sys::socket::{
     AddressFamily, Backlog, SockFlag, SockType, SockaddrIn, bind, listen, setsockopt, socket,
     sockopt,
 };
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use weft_api::DNS_ADDRESS;
+use weft_dns_message::io::{read, write};
+use weft_dns_message::{Question, failure, for_next_hop, is_query};
 
 use super::super::netns::Netns;
-use super::super::store::lock;
+use super::super::store::{Store, lock};
 use super::router::Router;
 use super::tables::{DNS_PORT, RESOLVER, STUB_SOURCE};
-use crate::dns::{Next, Resolver, failure, is_query};
+use crate::dns::{Asked, Memory, Next, Resolver};
 
 /// The most queries of a container that are pending over UDP, as in Docker's resolver. Beyond that,
 /// a query gets SERVFAIL.
@@ -75,6 +76,8 @@ impl Listeners {
 pub(super) struct Stub {
     pub(super) resolver: watch::Receiver<Arc<Resolver>>,
     pub(super) router: Arc<Router>,
+    pub(super) store: Arc<Store>,
+    pub(super) memory: std::sync::Mutex<Memory>,
     pub(super) turn: Mutex<()>,
     /// The network namespaces of the container and of the plugin.
     pub(super) netns: Arc<Netns>,
@@ -153,28 +156,51 @@ impl Stub {
         }
     }
 
-    async fn answer(&self, query: &[u8], by_tcp: bool) -> Vec<u8> {
+    /// Asks the router, and decides where a query goes.
+    async fn next(&self, query: &[u8], by_tcp: bool) -> Next {
+        let asked = Question::of(query).map(|question| Asked {
+            query,
+            question,
+            by_tcp,
+            at: Instant::now().into_std(),
+        });
+        let has_answer = |asked: &Asked<'_>| lock(&self.memory).has_answer(asked);
+        let has_answer = asked.as_ref().is_some_and(has_answer);
         let resolver = Arc::clone(&self.resolver.borrow());
-        let addresses = resolver.addresses.clone();
-        let verdict = self.router.ask(addresses, query, by_tcp, &self.turn).await;
+        let addresses = resolver.subnets.iter().map(|own| own.addr()).collect();
+        let verdict = (self.router).ask(addresses, query, by_tcp, has_answer, &self.turn);
+        let verdict = verdict.await;
+
         // Docker may have described the container while the router was asked.
         let resolver = Arc::clone(&self.resolver.borrow());
-        let server = match resolver.next(verdict) {
-            _ if resolver.is_for_link(query) => RESOLVER,
+        let Some(asked) = asked else {
+            return resolver.next(verdict);
+        };
+        let name = &asked.question.name;
+        let is_local = || self.store.read().is_local(name, &resolver.networks);
+        let names = lock(&self.router.names);
+        lock(&self.memory).next(&resolver, &asked, verdict, &names, is_local)
+    }
+
+    async fn answer(&self, query: &[u8], by_tcp: bool) -> Vec<u8> {
+        let query = &*for_next_hop(query);
+        let server = match self.next(query, by_tcp).await {
             Next::Respond(response) => return response,
+            Next::Fail => return failure(query),
             Next::Docker => RESOLVER,
             Next::Router => DNS_ADDRESS,
         };
+        let has_servers = self.resolver.borrow().has_servers;
         let ask = |server| self.forward(query, SocketAddr::from((server, DNS_PORT)), by_tcp);
         let forwarded = async {
             match ask(server).await {
                 // With `live-restore`, the container runs on while Docker's resolver is gone.
-                Err(_) if server == RESOLVER && !resolver.has_servers => ask(DNS_ADDRESS).await,
+                Err(_) if server == RESOLVER && !has_servers => ask(DNS_ADDRESS).await,
                 result => result,
             }
         };
         match timeout(ANSWER_TIMEOUT, forwarded).await {
-            Ok(Ok(response)) => response,
+            Ok(Ok(response)) => for_next_hop(&response).into_owned(),
             Ok(Err(_)) | Err(_) => failure(query),
         }
     }
@@ -223,17 +249,4 @@ impl Stub {
 fn open(kind: SockType) -> nix::Result<OwnedFd> {
     let flags = SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC;
     socket(AddressFamily::Inet, kind, flags, None)
-}
-
-/// Reads one message with its two-byte length prefix (RFC 1035, section 4.2.2).
-async fn read(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
-    let mut message = vec![0; stream.read_u16().await?.into()];
-    stream.read_exact(&mut message).await?;
-    Ok(message)
-}
-
-async fn write(stream: &mut TcpStream, message: &[u8]) -> io::Result<()> {
-    let length = u16::try_from(message.len()).map_err(io::Error::other)?;
-    let framed = [&length.to_be_bytes(), message].concat();
-    stream.write_all(&framed).await
 }

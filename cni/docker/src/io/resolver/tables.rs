@@ -1,7 +1,7 @@
 //! The nftables tables for DNS in a container's network namespace.
 //!
 //! - `weftstub` sends the queries for Docker's resolver to the stub, while the plugin runs.
-//! - `wefthold` drops them for a moment after it has stopped, because it may be restarting.
+//! - `wefthold` drops them for a moment once it has stopped or crashed, because it is restarted.
 //! - `weftdns` keeps a restricted container from Docker's resolver, also without the plugin.
 //! - `weftservers` is empty, and says that the container has DNS servers of its own.
 
@@ -11,13 +11,12 @@ use std::net::{Ipv4Addr, SocketAddr};
 use anyhow::{Context as _, Result};
 use ipnet::{IpNet, Ipv4Net};
 use weft_api::DNS_ADDRESS;
+use weft_nftables::field::IP_DADDR;
 use weft_nftables::protocol::{TCP, UDP};
 use weft_nftables::{
     Chain, Connection, Conntrack, Element, Family, Flow, Hook, IpVersion, Key, Rule, RuleBuilder,
     Session, Set, Table, TableId, status,
 };
-
-use super::router::WAIT;
 
 const WHAT: &str = "redirection of DNS queries";
 /// The address of Docker's resolver in every container.
@@ -33,6 +32,11 @@ const ROUTE_LOCALNET: &str = "/proc/sys/net/ipv4/conf/all/route_localnet";
 const RAW: i32 = -301;
 const DNAT: i32 = -101;
 const SNAT: i32 = 99;
+/// For how many seconds queries are held, which outlasts a restart by systemd, but not the five
+/// after which the C library repeats a query.
+const HOLD: u64 = 4;
+/// After how many seconds without a query a further hold would begin.
+const HOLD_AGAIN: u64 = 365 * 24 * 3600;
 
 /// The table `weftstub`. The kernel removes it with the plugin's socket, also after a crash.
 pub(super) struct Redirection {
@@ -103,29 +107,24 @@ impl Tables<'_> {
         Ok(!connection.is_absent())
     }
 
-    /// Drops all queries for [`WAIT`]. Docker's resolver would deny the names of other hosts,
-    /// whereas a retry finds the plugin's next run.
-    pub(super) fn hold_queries(&self) -> Result<()> {
-        const HELD: &str = "held";
-        let mut held = Set::dynamic(Key::Ipv4, WAIT.as_secs(), 1);
-        held.elements.insert(Element::Address(RESOLVER.into()));
-        let held_query = || Rule::new("query").ip_daddr_in(IpVersion::V4, HELD);
-        let mut table = Table::default();
-        table.add_set(HELD, held);
-        // A SYN must leave no conntrack entry, which would lead its retry to Docker's resolver.
-        let tcp = held_query().l4proto(TCP).drop();
-        table.add_chain("output", Hook::Output.filter(0, vec![tcp]));
-        // On the output hook, a drop would fail a UDP client at once.
-        table.add_chain("input", Hook::Input.filter(0, vec![held_query().drop()]));
-        let mut connection = self.0.connect(id("wefthold"));
-        connection.converge(|found| Table::plan(Some(&table), found, WHAT, "for a restart"))?;
-        Ok(())
+    /// Has the first query that misses the stub begin a hold.
+    pub(super) fn keep_hold(&self) -> Result<()> {
+        self.write_hold(Some(&hold(false)))
     }
 
-    /// Undoes [`Self::hold_queries`].
-    pub(super) fn release_queries(&self) -> Result<()> {
+    /// Begins a hold now.
+    pub(super) fn begin_hold(&self) -> Result<()> {
+        self.remove_hold()?;
+        self.write_hold(Some(&hold(true)))
+    }
+
+    pub(super) fn remove_hold(&self) -> Result<()> {
+        self.write_hold(None)
+    }
+
+    fn write_hold(&self, table: Option<&Table>) -> Result<()> {
         let mut connection = self.0.connect(id("wefthold"));
-        connection.converge(|found| Table::plan_removal(found, WHAT))?;
+        connection.converge(|found| Table::plan(table, found, WHAT, "for a restart"))?;
         Ok(())
     }
 
@@ -146,6 +145,45 @@ impl Tables<'_> {
         }
         Ok(())
     }
+}
+
+/// Returns the table that drops all queries for [`HOLD`] seconds, from the first that the stub's
+/// table has not taken. Docker's resolver would send the names of other hosts outside, whereas a
+/// retry finds the plugin's next run.
+fn hold(has_begun: bool) -> Table {
+    const HELD: &str = "held";
+    const MISSED: &str = "missed";
+    let mut table = Table::default();
+    for (name, seconds) in [(HELD, HOLD), (MISSED, HOLD_AGAIN)] {
+        let mut set = Set::dynamic(Key::Ipv4, seconds, 2);
+        if has_begun {
+            set.elements.insert(Element::Address(RESOLVER.into()));
+        }
+        table.add_set(name, set);
+    }
+
+    // The kernel skips the later NAT chains once one has translated a packet.
+    let missed = [UDP, TCP].into_iter().flat_map(|protocol| {
+        let missed = || query(protocol).ip_saddr_not(STUB_SOURCE);
+        let first = missed().ip_daddr_not_in(IpVersion::V4, MISSED);
+        [
+            first.update(HELD, IP_DADDR),
+            missed().update(MISSED, IP_DADDR),
+        ]
+    });
+    let missed = Vec::from_iter(missed.map(RuleBuilder::build));
+    table.add_chain("missed", Hook::Output.nat(DNAT, missed));
+
+    let held_query = || {
+        let rule = Rule::new("query").ip_daddr_in(IpVersion::V4, HELD);
+        rule.ct_status(status::DNAT)
+    };
+    // A SYN must leave no conntrack entry, which would lead its retry to Docker's resolver.
+    let tcp = held_query().l4proto(TCP).drop();
+    table.add_chain("output", Hook::Output.filter(0, vec![tcp]));
+    // On the output hook, a drop would fail a UDP client at once.
+    table.add_chain("input", Hook::Input.filter(0, vec![held_query().drop()]));
+    table
 }
 
 fn confinement(is_confined: bool) -> Table {
