@@ -8,7 +8,7 @@ mod stub;
 mod tables;
 
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, LazyLock, Mutex};
 use std::thread;
 
 use anyhow::{Context as _, Result};
@@ -44,6 +44,8 @@ pub(super) struct Running {
 impl Resolvers {
     /// Starts the thread. `socket` is the router's API socket.
     pub(super) fn spawn(socket: &Path, docker: Docker, store: Arc<Store>) -> Result<Self> {
+        // No container's start should wait for this.
+        LazyLock::force(&tables::MATCHES_SOCKETS);
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let router = Arc::new(Router::new(socket, docker));
         let resolvers = Self {

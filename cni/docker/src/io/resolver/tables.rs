@@ -7,15 +7,16 @@
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::LazyLock;
 
 use anyhow::{Context as _, Result};
 use ipnet::{IpNet, Ipv4Net};
 use weft_api::DNS_ADDRESS;
-use weft_nftables::field::IP_DADDR;
+use weft_nftables::field::{IP_DADDR, TCP_FLAGS, TH_DPORT};
 use weft_nftables::protocol::{TCP, UDP};
 use weft_nftables::{
     Chain, Connection, Conntrack, Element, Family, Flow, Hook, IpVersion, Key, Rule, RuleBuilder,
-    Session, Set, Table, TableId, status,
+    Session, Set, Table, TableId, has_expression, status,
 };
 
 const WHAT: &str = "redirection of DNS queries";
@@ -28,6 +29,9 @@ pub(super) const DNS_PORT: u16 = 53;
 const LOOPBACK: IpNet = IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8));
 /// A query that goes to the router has a loopback source until it is masqueraded.
 const ROUTE_LOCALNET: &str = "/proc/sys/net/ipv4/conf/all/route_localnet";
+/// The ports from which the kernel chooses that of a resolver, and the usual start of that range.
+const EPHEMERAL_PORTS: &str = "/proc/sys/net/ipv4/ip_local_port_range";
+const FIRST_EPHEMERAL_PORT: u16 = 32_768;
 /// Just before the priorities of iptables for raw packets, DNAT and SNAT.
 const RAW: i32 = -301;
 const DNAT: i32 = -101;
@@ -37,6 +41,10 @@ const SNAT: i32 = 99;
 const HOLD: u64 = 4;
 /// After how many seconds without a query a further hold would begin.
 const HOLD_AGAIN: u64 = 365 * 24 * 3600;
+
+/// Whether rules can ask which socket would receive a packet. Finding that out takes milliseconds.
+pub(super) static MATCHES_SOCKETS: LazyLock<bool> =
+    LazyLock::new(|| has_expression(Family::Ipv4, "socket").unwrap_or_default());
 
 /// The table `weftstub`. The kernel removes it with the plugin's socket, also after a crash.
 pub(super) struct Redirection {
@@ -209,11 +217,38 @@ fn query(protocol: u8) -> RuleBuilder {
     rule.l4proto(protocol).dport(DNS_PORT)
 }
 
-/// Closes the ports on which Docker's resolver really listens, which would be a way around.
+/// Closes the ports on which the resolvers really listen, which would be a way around. Docker binds
+/// its own later, and anew after a restart, so the rules recognise such a socket instead: it has
+/// only the resolver's address, and an ephemeral port.
 fn real_ports() -> Chain {
-    let rule = Rule::new("Docker's resolver").ip_daddr(RESOLVER);
-    let rule = rule.ct_status_not(status::DNAT).counter().drop();
-    Hook::Input.filter(0, vec![rule])
+    const SYN: u8 = 0x02;
+    const ACK: u8 = 0x10;
+    let range = std::fs::read_to_string(EPHEMERAL_PORTS).unwrap_or_default();
+    let first = range
+        .split_whitespace()
+        .next()
+        .and_then(|port| port.parse().ok());
+    let first: u16 = first.unwrap_or(u16::MAX).min(FIRST_EPHEMERAL_PORT);
+
+    let mut rules = vec![
+        Rule::new("another address").ip_daddr_not(RESOLVER).accept(),
+        Rule::new("redirected").ct_status(status::DNAT).accept(),
+    ];
+    let to_resolver = |protocol| {
+        let rule = Rule::new("a resolver's own port").l4proto(protocol);
+        rule.ge(TH_DPORT, first)
+    };
+    let mut closed = [
+        to_resolver(UDP),
+        to_resolver(TCP).bits_eq(TCP_FLAGS, SYN | ACK, SYN),
+    ];
+    if *MATCHES_SOCKETS {
+        let unbound = Rule::new("a server on all addresses").has_wildcard_socket();
+        rules.push(unbound.accept());
+        closed = closed.map(RuleBuilder::has_socket);
+    }
+    rules.extend(closed.map(|rule| rule.counter().drop()));
+    Hook::Input.filter(0, rules)
 }
 
 /// Deletes the conntrack entries of UDP clients. A socket that stays open, as nginx's does, would
