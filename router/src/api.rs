@@ -89,6 +89,7 @@ impl Call {
             | Request::DockerAttach(_)
             | Request::DockerHost
             | Request::DockerAttachments
+            | Request::DockerEndpoints { .. }
             | Request::Register { .. }
             | Request::SetNames { .. }
             | Request::SetListing { .. }
@@ -124,6 +125,7 @@ impl Call {
                 | Request::DockerHost
                 | Request::DockerMembers { .. }
                 | Request::DockerAttachments
+                | Request::DockerEndpoints { .. }
                 | Request::DockerNamespaces
                 | Request::DockerPorts
                 | Request::CniCheck(_)

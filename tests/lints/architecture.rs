@@ -253,6 +253,7 @@ fn crates_depend_only_on_the_allowed_crates() -> Result<()> {
             &[
                 "weft-api",
                 "weft-dns-message",
+                "weft-mac",
                 "weft-nftables",
                 "weft-program",
                 "weft-routing",

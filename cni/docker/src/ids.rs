@@ -1,12 +1,12 @@
 //! The IDs by which Docker and the router know an endpoint.
 
-use weft_api::DOCKER_NETNS;
+use weft_api::{DOCKER_ID, DOCKER_NETNS};
 
 /// Returns the ID under which the router stores an attachment and its address lease. The ID is
 /// based on the MAC address, because Docker passes the endpoint ID to the network driver but not to
 /// the IPAM driver.
 pub(crate) fn attachment_id(mac: &str) -> String {
-    format!("docker-{mac}")
+    format!("{DOCKER_ID}{mac}")
 }
 
 /// Returns a placeholder that the router stores instead of a namespace path for a Docker endpoint.

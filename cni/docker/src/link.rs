@@ -4,6 +4,7 @@ use std::net::Ipv4Addr;
 
 use ipnet::{IpNet, Ipv4Net};
 use weft_api::{Attachment, DNS_ADDRESS, DOCKER_NETNS, DockerNetwork};
+use weft_mac::MacAddr;
 
 /// Where a container sends through its Weft interface, besides the range, and not to its default
 /// gateway: multicast, broadcast and the router's DNS server.
@@ -20,6 +21,7 @@ pub(crate) struct Link {
     pub(crate) endpoint: String,
     /// The router's id of the attachment.
     pub(crate) attachment: String,
+    /// The MAC address that the router expects. It is Docker's, unless that [`is_reserved`].
     pub(crate) mac: String,
     /// The IPv4 address, and then the IPv6 one if there is any.
     pub(crate) addresses: Vec<IpNet>,
@@ -45,6 +47,12 @@ pub(crate) enum Placement {
     Plugin,
 }
 
+/// Whether Weft keeps a MAC address for its own interfaces. Since version 28, Docker draws such an
+/// address for about one endpoint in 5,000, and lets no driver choose another.
+pub(crate) fn is_reserved(mac: &str) -> bool {
+    mac.parse().is_ok_and(|mac: MacAddr| !mac.may_be_endpoint())
+}
+
 impl Link {
     pub(crate) fn of(attachment: &Attachment) -> Self {
         Self {
@@ -59,6 +67,16 @@ impl Link {
     /// 15 bytes.
     pub(crate) fn host_ifname(&self) -> String {
         format!("wd{}", self.endpoint)
+    }
+
+    /// Returns the MAC address that the router gives an interface without one of its own.
+    pub(crate) fn derived_mac(&self) -> Option<MacAddr> {
+        Some(MacAddr::from_ip(self.ipv4()?.addr()))
+    }
+
+    /// Whether that address takes the place of Docker's.
+    pub(crate) fn has_derived_mac(&self) -> bool {
+        self.derived_mac() == self.mac.parse().ok()
     }
 
     pub(crate) fn ipv4(&self) -> Option<Ipv4Net> {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 use weft_api::DockerContainer;
 
-use crate::ids::netns;
+use crate::ids::{attachment_id, netns, short};
 use crate::networks::Network;
 use crate::predecessors::{Idle, Role};
 
@@ -42,6 +42,8 @@ struct Settings {
 struct Connection {
     #[serde(rename = "EndpointID")]
     endpoint: String,
+    #[serde(rename = "MacAddress")]
+    mac: String,
 }
 
 impl Listed {
@@ -105,6 +107,14 @@ impl Listed {
     pub(crate) fn members(&self) -> impl Iterator<Item = (String, String)> {
         let connections = self.connections().filter(|_| self.is_running());
         connections.map(|(_, connection)| (netns(&connection.endpoint), self.id.clone()))
+    }
+
+    /// Returns the short ID of the container's endpoint to which an attachment with this id
+    /// belongs.
+    pub(crate) fn endpoint_of(&self, id: &str) -> Option<&str> {
+        let mut connections = self.connections().filter(|_| self.is_running());
+        let (_, own) = connections.find(|(_, own)| attachment_id(&own.mac.to_lowercase()) == id)?;
+        Some(short(&own.endpoint))
     }
 
     /// Whether it runs on a bridge network, and on no network of `driver`.

@@ -45,39 +45,42 @@ const NEVER_STARTED_AFTER: Duration = Duration::from_secs(60);
 /// path of each endpoint.
 pub(crate) type Members = BTreeMap<String, String>;
 
-/// The attachments whose endpoints Docker does not list, by their `netns`, with the time at which
-/// each becomes stale.
+/// The attachments whose endpoints Docker does not list, by their id and `netns`, with the time at
+/// which each becomes stale.
 #[derive(Debug, Default)]
-pub(crate) struct Unlisted(BTreeMap<String, Instant>);
+pub(crate) struct Unlisted(BTreeMap<(String, String), Instant>);
 
 impl Unlisted {
-    /// Handles a comparison with Docker. Returns the `netns` values of the attachments to remove.
-    pub(crate) fn update(
+    /// Handles a comparison with Docker. Returns the attachments to remove.
+    pub(crate) fn update<'a>(
         &mut self,
-        attachments: &[Attachment],
+        attachments: &'a [Attachment],
         members: &Members,
         now: Instant,
-    ) -> Vec<String> {
+    ) -> Vec<&'a Attachment> {
         let unlisted = attachments.iter().filter(|attachment| {
-            attachment.is_docker() && !members.contains_key(&attachment.netns)
+            let has_lost_endpoint = attachment.netns.is_empty();
+            has_lost_endpoint
+                || (attachment.is_docker() && !members.contains_key(&attachment.netns))
         });
 
         let before = std::mem::take(&mut self.0);
+        let mut stale = Vec::new();
         for attachment in unlisted {
             let delay = if attachment.names.is_empty() {
                 NEVER_STARTED_AFTER
             } else {
                 GONE_AFTER
             };
-            let deadline = before
-                .get(&attachment.netns)
-                .copied()
-                .unwrap_or(now + delay);
-            self.0.insert(attachment.netns.clone(), deadline);
+            let key = (attachment.id.clone(), attachment.netns.clone());
+            let deadline = before.get(&key).copied().unwrap_or(now + delay);
+            if deadline <= now {
+                stale.push(attachment);
+            } else {
+                self.0.insert(key, deadline);
+            }
         }
-
-        let stale = self.0.extract_if(.., |_, deadline| *deadline <= now);
-        stale.map(|(netns, _)| netns).collect()
+        stale
     }
 
     /// Returns when the next attachment becomes stale.
@@ -459,11 +462,11 @@ mod tests {
         assert_eq!(unlisted.poll_timeout(), Some(start + GONE_AFTER));
         assert_eq!(
             unlisted.update(&attachments, &members, start + GONE_AFTER),
-            ["docker/e3"]
+            [&attachments[1]]
         );
         assert_eq!(
             unlisted.update(&attachments[2..], &members, start + NEVER_STARTED_AFTER),
-            ["docker/e4"]
+            [&attachments[2]]
         );
         assert_eq!(unlisted.poll_timeout(), None);
     }

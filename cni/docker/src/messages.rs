@@ -132,6 +132,12 @@ pub(crate) struct CreateEndpoint {
 }
 
 impl CreateEndpoint {
+    /// Whether the MAC address is that of `--mac-address`, and not one that Docker has drawn.
+    pub(crate) fn has_chosen_mac(&self) -> bool {
+        let options = self.options.as_ref();
+        options.is_some_and(|all| all.contains_key("com.docker.network.endpoint.macaddress"))
+    }
+
     /// Whether the container has DNS servers, from `--dns` or from Docker's configuration.
     pub(crate) fn has_dns_servers(&self) -> bool {
         let options = self.options.as_ref();

@@ -13,6 +13,9 @@ use serde::{Deserialize, Serialize};
 /// The prefix of [`Attachment::netns`](crate::Attachment::netns) for Docker containers. The ID of
 /// Docker's endpoint follows it.
 pub const DOCKER_NETNS: &str = "docker/";
+/// The prefix of the id of such an attachment. The MAC address that Docker has for the endpoint
+/// follows it.
+pub const DOCKER_ID: &str = "docker-";
 
 /// The parameters for attaching an endpoint of Docker: one container's connection to one network.
 /// The container's names follow after it has started, because Docker does not reveal them before.

@@ -75,8 +75,8 @@ pub use cni::{
 };
 pub use dns::{DNS_FRAME_LIMIT, DnsQuestion, DnsVerdict, dns_socket};
 pub use docker::{
-    DOCKER_NETNS, DockerAttach, DockerContainer, DockerHeartbeat, DockerHost, DockerMembers,
-    DockerNetwork, IgnoredOption, NetworkMembers, ReplyRoute, StoppedContainer,
+    DOCKER_ID, DOCKER_NETNS, DockerAttach, DockerContainer, DockerHeartbeat, DockerHost,
+    DockerMembers, DockerNetwork, IgnoredOption, NetworkMembers, ReplyRoute, StoppedContainer,
 };
 pub use entries::{EntryState, ListedEntry};
 pub use error::{ApiError, ErrorCode};

@@ -205,9 +205,23 @@ pub enum Request {
         /// While this is their version, the router waits with the answer until the call times out.
         known: Option<u64>,
     },
-    /// The attachments of Docker's containers; answered with `Response::Attachments`.
+    /// The attachments of Docker's containers; answered with `Response::Attachments`. One whose
+    /// endpoint was lost has an empty `netns`.
     #[serde(deserialize_with = "no_fields")]
     DockerAttachments,
+    /// The attachments of some of Docker's endpoints; answered with `Response::Attachments`.
+    DockerEndpoints {
+        /// The `netns` of each.
+        netns: BTreeSet<String>,
+    },
+    /// Tell an attachment its endpoint of Docker, which was lost with the router's state. Answered
+    /// with `Response::Done`.
+    DockerRecover {
+        /// The id of the attachment.
+        id: String,
+        /// Docker's ID of the endpoint, in its short form.
+        endpoint: String,
+    },
     /// Report that `weft-docker` is running. Answered with `Response::RestrictedDns`.
     DockerHeartbeat(DockerHeartbeat),
     /// The network namespaces of the Docker containers; answered with `Response::DockerNamespaces`.

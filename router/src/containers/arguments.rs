@@ -66,7 +66,7 @@ pub(crate) fn gateway(text: &str) -> Result<Ipv4Addr, ApiError> {
         .map_err(|_| ApiError::usage(format!("gateway {text} is not an IPv4 address")))
 }
 
-/// Parses a unicast MAC address.
+/// Parses a MAC address that a container may have.
 pub(crate) fn unicast_mac(text: &str) -> Result<MacAddr, ApiError> {
     let mac = text
         .parse::<MacAddr>()
@@ -74,6 +74,12 @@ pub(crate) fn unicast_mac(text: &str) -> Result<MacAddr, ApiError> {
     if mac.is_multicast() || mac == MacAddr::ZERO {
         return Err(ApiError::usage(format!(
             "{text} is not a unicast MAC address"
+        )));
+    }
+    if !mac.may_be_endpoint() {
+        return Err(ApiError::usage(format!(
+            "the MAC address {text} is reserved for Weft's own interfaces: choose one that does \
+             not begin with 02:58, 02:59 or 06:77"
         )));
     }
     Ok(mac)

@@ -8,16 +8,18 @@ mod members;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipnet::Ipv4Net;
 use weft_api::{
-    Code, DockerHeartbeat, DockerHost, Finding, Host, Installation, Problem, Registration, Remedy,
-    Response,
+    ApiError, Code, DOCKER_ID, DockerAttach, DockerHeartbeat, DockerHost, Finding, Host,
+    Installation, Problem, Registration, Remedy, Response,
 };
+use weft_fastpath::MacAddr;
 
-use super::Containers;
 use super::attachments::Attachment;
+use super::{AttachRequest, Containers};
 pub(crate) use members::MemberFeed;
 
 /// How long the plugin may be silent. This outlasts a restart by systemd, and a stall on a busy
@@ -44,9 +46,53 @@ impl Containers {
 
     /// Answers `Request::DockerAttachments`.
     pub(crate) fn docker_attachments(&self) -> Response {
-        let of_docker = self.iter().filter(|one| one.is_docker());
-        Response::Attachments(of_docker.map(|one| one.shown(&self.settings)).collect())
+        self.list(|attachment| attachment.is_docker() || lost_mac(attachment).is_some())
     }
+
+    /// Answers `Request::DockerEndpoints`.
+    pub(crate) fn docker_endpoints(&self, netns: &BTreeSet<String>) -> Response {
+        self.list(|attachment| attachment.is_docker() && netns.contains(&attachment.netns))
+    }
+
+    fn list(&self, is_wanted: impl Fn(&Attachment) -> bool) -> Response {
+        let wanted = self.iter().filter(|attachment| is_wanted(attachment));
+        let shown = wanted.map(|attachment| attachment.shown(&self.settings));
+        Response::Attachments(shown.collect())
+    }
+
+    /// Handles `Request::DockerRecover`. Neither the host veth nor a former record has Docker's
+    /// endpoint, without which the container's stop would not end the attachment.
+    pub(crate) fn recover_docker_endpoint(
+        &mut self,
+        id: &str,
+        endpoint: &str,
+    ) -> Result<(), ApiError> {
+        let attach = DockerAttach::new(id, endpoint);
+        let fresh = AttachRequest::docker(&attach, &self.settings)?.attachment;
+        let found = self.attachments.get_mut(&fresh.key);
+        let Some((mac, attachment)) = found.and_then(|found| Some((lost_mac(found)?, found)))
+        else {
+            return Err(ApiError::failed(format!("{id} has lost no endpoint")));
+        };
+        let attachment = Arc::make_mut(attachment);
+        attachment.netns = fresh.netns;
+        attachment.pod = fresh.pod;
+        attachment.spoof_check = fresh.spoof_check;
+        attachment.default_route = fresh.default_route;
+        // In place of a reserved address, the container has the one that was guessed.
+        if mac.may_be_endpoint() {
+            attachment.mac = mac;
+        }
+        tracing::info!(id, endpoint, "recovered a container's endpoint");
+        self.changes.any = true;
+        Ok(())
+    }
+}
+
+/// Returns Docker's MAC address for an attachment of the plugin that has lost its endpoint.
+fn lost_mac(attachment: &Attachment) -> Option<MacAddr> {
+    let mac = attachment.key.id.strip_prefix(DOCKER_ID)?;
+    mac.parse().ok().filter(|_| attachment.netns.is_empty())
 }
 
 /// What the router knows about the Docker plugin.

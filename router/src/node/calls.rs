@@ -136,6 +136,15 @@ impl Calls<'_> {
             }
             Request::DockerMembers { known } => self.docker_members(*known),
             Request::DockerAttachments => Ok(Now(self.local.containers.docker_attachments())),
+            Request::DockerEndpoints { netns } => {
+                Ok(Now(self.local.containers.docker_endpoints(netns)))
+            }
+            Request::DockerRecover { id, endpoint } => {
+                self.local
+                    .containers
+                    .recover_docker_endpoint(id, endpoint)?;
+                Ok(Success::Saved(done()))
+            }
             Request::DockerHeartbeat(heartbeat) => Ok(self.note_docker_plugin(heartbeat)),
             Request::DockerNamespaces => Ok(Now(Response::DockerNamespaces(
                 self.local.docker.namespaces(),

@@ -33,10 +33,12 @@ pub(super) fn create_endpoint(request: &CreateEndpoint, system: &impl System) ->
         mac: mac.clone(),
         addresses: Vec::new(),
     };
+    // The router refuses a reserved address. The sandbox replaces one that Docker has drawn.
+    let is_replaced = link::is_reserved(mac) && !request.has_chosen_mac();
     let attach = DockerAttach {
         id: id.clone(),
         endpoint: link.endpoint.clone(),
-        mac: Some(mac.clone()),
+        mac: (!is_replaced).then(|| mac.clone()),
         address: Some(request.interface.address.clone()),
         timeout_ms: ADDRESS_TIMEOUT_MS,
     };
@@ -47,6 +49,9 @@ pub(super) fn create_endpoint(request: &CreateEndpoint, system: &impl System) ->
             let ipv6 = addresses.iter().find(|address| address.addr().is_ipv6());
             let ipv6 = ipv6.map(ToString::to_string).unwrap_or_default();
             link.addresses = addresses;
+            if let Some(derived) = link.derived_mac().filter(|_| is_replaced) {
+                link.mac = derived.to_string();
+            }
             let created = Created {
                 link,
                 has_dns_servers: request.has_dns_servers(),

@@ -228,6 +228,41 @@ fn a_container_gets_its_address_and_its_link_under_the_same_id() {
 }
 
 #[test]
+fn a_reserved_mac_address_is_replaced_if_docker_has_drawn_it() {
+    let chosen = json!({"com.docker.network.endpoint.macaddress": "BnfBXgm0"});
+    for (mac, options, is_replaced) in [
+        ("06:77:c1:5e:09:b4", Value::Null, true),
+        ("02:58:c1:5e:09:b4", Value::Null, true),
+        ("02:59:c1:5e:09:b4", Value::Null, true),
+        ("06:78:c1:5e:09:b4", Value::Null, false),
+        ("06:77:c1:5e:09:b4", chosen, false),
+    ] {
+        let fake = Fake::new();
+        let mut request = endpoint();
+        request["Interface"]["MacAddress"] = json!(mac);
+        request["Options"] = options;
+        fake.docker("NetworkDriver.CreateEndpoint", &request);
+        let (attach, _) = fake.connected.take().pop().unwrap();
+        assert_eq!(attach.mac.is_none(), is_replaced, "{mac}");
+        let link = fake
+            .sandboxes
+            .borrow()
+            .created(short(ENDPOINT))
+            .unwrap()
+            .link;
+        assert_eq!(
+            link.mac,
+            if is_replaced {
+                "0a:58:0a:20:05:01"
+            } else {
+                mac
+            }
+        );
+        assert_eq!(link.attachment, format!("docker-{mac}"));
+    }
+}
+
+#[test]
 fn release_address_does_not_touch_a_containers_lease() {
     let fake = Fake::new();
     fake.docker(

@@ -8,6 +8,8 @@
 //!
 //! Docker adds no interface whose subnet has a route in the main table. Before version 28, it
 //! creates the namespace too late for the plugin to remove that route between two interfaces.
+//!
+//! Of Docker's own interfaces, the plugin changes only a MAC address that Weft has reserved.
 
 use std::fs;
 use std::net::IpAddr;
@@ -23,7 +25,7 @@ use rtnetlink::{AddressMessageBuilder, LinkUnspec};
 
 use super::netlink::{Netlink, unless_done};
 use super::netns::{Interface, Netns};
-use crate::link::Link;
+use crate::link::{Link, is_reserved};
 
 /// The start of the name of a further interface.
 const PREFIX: &str = "weft";
@@ -70,6 +72,23 @@ pub(super) fn configure(link: &Link, all: &[Interface], netlink: &mut Netlink) -
     add_addresses(interface.ifindex, &missing, netlink)
         .with_context(|| format!("cannot configure {name}"))?;
     Ok(true)
+}
+
+/// Gives an interface that Docker has added the router's MAC address in place of a reserved one.
+pub(super) fn replace_mac(link: &Link, all: &[Interface], netlink: &mut Netlink) -> Result<()> {
+    let Some((own, mac)) = link.addresses.first().zip(link.derived_mac()) else {
+        return Ok(());
+    };
+    let mut holders = all
+        .iter()
+        .filter(|found| found.addresses.contains(&own.addr()));
+    let Some(interface) = holders.find(|found| link.has_derived_mac() && is_reserved(&found.mac))
+    else {
+        return Ok(());
+    };
+    let change = LinkUnspec::new_with_ifindex(interface.ifindex).address(mac.octets().into());
+    let changed = netlink.change(SetLink(change.build()), 0);
+    changed.with_context(|| format!("cannot change the MAC address of {}", interface.name))
 }
 
 fn add_addresses(ifindex: u32, addresses: &[IpNet], netlink: &mut Netlink) -> Result<()> {

@@ -236,7 +236,11 @@ impl Reconciler {
                     failing_since = None;
                     // Docker sends an event before it updates its list of containers, so look again
                     // soon.
-                    let pause = if follows_event { RETRY_INTERVAL } else { pause };
+                    let pause = if follows_event {
+                        pause.min(RETRY_INTERVAL)
+                    } else {
+                        pause
+                    };
                     let mut next = Instant::now() + pause;
                     if let Some(stale_at) = unlisted.poll_timeout() {
                         next = next.min(stale_at.into());
@@ -274,12 +278,15 @@ impl Reconciler {
         // Ask the router first: a container that has a name by then is one that Docker has already
         // listed. If the lists below lack it, it has exited, and is not still starting. `Unlisted`
         // relies on that.
-        let attachments = self.attachments().await?;
+        let mut attachments = self.attachments().await?;
         let Response::DockerHost(router) = self.host.call(Request::DockerHost).await? else {
             bail!(ApiError::failed("unexpected response of the router"));
         };
         let networks = self.docker.networks().await?;
         let listed = self.docker.containers().await?;
+        if self.recover(&mut attachments, &listed).await {
+            return Ok(Duration::ZERO);
+        }
         let scan = Scan {
             router: &router,
             attachments: by_netns(&attachments),
@@ -301,26 +308,53 @@ impl Reconciler {
         let heartbeat = self.container_findings(heartbeat, &scan).await;
         self.findings.send_replace(heartbeat);
 
-        for netns in unlisted.update(&attachments, &members, Instant::now().into_std()) {
-            tracing::info!(
-                netns,
-                "removing a stale attachment: Docker no longer lists its container"
-            );
-            let endpoint = netns.replace(DOCKER_NETNS, "");
-            self.host
-                .sandboxes(|sandboxes, now| sandboxes.handle_leave(&endpoint, now));
-            let request = Request::Detach {
-                id: None,
-                netns,
-                netns_inode: None,
-            };
-            self.host.call(request).await?;
+        for stale in unlisted.update(&attachments, &members, Instant::now().into_std()) {
+            self.remove(stale).await?;
         }
         Ok(if is_complete {
             SCAN_INTERVAL
         } else {
             RETRY_INTERVAL
         })
+    }
+
+    /// Gives the attachments of running containers the endpoints that the router has lost with its
+    /// state, and takes these attachments out of the list. Returns whether any has its own again.
+    async fn recover(&self, attachments: &mut Vec<Attachment>, listed: &[Listed]) -> bool {
+        let mut lost = Vec::new();
+        attachments.retain(|attachment| {
+            let mut containers = listed.iter().filter(|_| attachment.netns.is_empty());
+            let endpoint = containers.find_map(|container| container.endpoint_of(&attachment.id));
+            lost.extend(endpoint.map(|endpoint| Request::DockerRecover {
+                id: attachment.id.clone(),
+                endpoint: endpoint.to_owned(),
+            }));
+            endpoint.is_none()
+        });
+        let results = join_all(lost.into_iter().map(|request| self.host.call(request))).await;
+        for error in results.iter().filter_map(|result| result.as_ref().err()) {
+            tracing::debug!(%error, "cannot give an attachment its endpoint back");
+        }
+        results.iter().any(Result::is_ok)
+    }
+
+    async fn remove(&self, Attachment { id, netns, .. }: &Attachment) -> Result<()> {
+        tracing::info!(
+            id,
+            netns,
+            "removing a stale attachment: Docker no longer lists its container"
+        );
+        let endpoint = netns.replace(DOCKER_NETNS, "");
+        self.host
+            .sandboxes(|sandboxes, now| sandboxes.handle_leave(&endpoint, now));
+        // The id may pass to a new endpoint with the same MAC address.
+        let request = Request::Detach {
+            id: netns.is_empty().then(|| id.clone()),
+            netns: netns.clone(),
+            netns_inode: None,
+        };
+        self.host.call(request).await?;
+        Ok(())
     }
 
     /// Follows the events of the containers that a scan has found, and forgets those that are

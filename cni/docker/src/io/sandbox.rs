@@ -163,7 +163,8 @@ impl Owner {
             .filter(|own| found.ifindex(&own.link).is_some());
         outcome.present = present.map(|own| own.id().to_owned()).collect();
         outcome.is_ready = desired.routing.is_ready(found);
-        outcome.is_urgent = endpoints.len() > 1 && desired.routing.awaited(found).next().is_some();
+        let mut awaited = desired.routing.awaited(found);
+        outcome.is_urgent = awaited.any(|link| endpoints.len() > 1 || link.has_derived_mac());
         Ok(outcome)
     }
 
@@ -180,6 +181,7 @@ impl Owner {
         let mut all = interfaces()?;
         let mut has_changed = false;
         for link in routing.links() {
+            further::replace_mac(link, &all, &mut open.netlink)?;
             has_changed |= further::configure(link, &all, &mut open.netlink)?;
         }
         if has_changed {
