@@ -31,6 +31,10 @@ struct Check {
 }
 
 impl State {
+    pub(crate) fn is_running(&self) -> bool {
+        matches!(self.status.as_str(), "running" | "paused")
+    }
+
     pub(crate) fn has_check(&self) -> bool {
         self.health.is_some()
     }

@@ -61,6 +61,11 @@ impl Inspected {
         }
     }
 
+    /// Returns the attachments of its endpoints, as of the last scan.
+    pub(crate) fn attachments(&self) -> impl Iterator<Item = &Attachment> + Clone {
+        self.endpoints.iter().map(|endpoint| &endpoint.attachment)
+    }
+
     /// Forgets what the router has accepted.
     pub(crate) fn forget_router(&mut self) {
         self.registered.clear();

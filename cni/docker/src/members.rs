@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use weft_api::{
-    Attachment, ContainerLabels, DNS_ADDRESS, DockerNetwork, Health, RuntimeNames,
+    Attachment, ContainerLabels, DNS_ADDRESS, DockerContainer, DockerNetwork, Health, RuntimeNames,
     project_namespace, selectable_labels,
 };
 use weft_nftables::protocol::{TCP, UDP};
@@ -269,6 +269,38 @@ impl Container {
             Some((netns(&connection.endpoint), network))
         });
         on_weft.collect()
+    }
+
+    pub(crate) fn is_running(&self) -> bool {
+        self.state.is_running()
+    }
+
+    /// Returns the IDs of the networks on which the container has an endpoint.
+    pub(crate) fn network_ids(&self) -> impl Iterator<Item = &str> {
+        let all = self.settings.networks.values();
+        let joined = all.filter(|connection| !connection.endpoint.is_empty());
+        joined.map(|connection| connection.network.as_str())
+    }
+
+    pub(crate) fn has_links(&self) -> bool {
+        let mut all = self.settings.networks.values();
+        all.any(|connection| connection.links.iter().flatten().next().is_some())
+    }
+
+    /// Describes the container for the plugin's heartbeat if it runs on a Weft network.
+    pub(crate) fn to_compare(&self, networks: &Networks) -> Option<DockerContainer> {
+        let mut all = self.settings.networks.iter().filter(|_| self.is_running());
+        let (network, connection) = all.find(|(_, connection)| {
+            !connection.endpoint.is_empty()
+                && networks.ours.contains_key(short(&connection.network))
+        })?;
+        Some(DockerContainer {
+            id: self.id.clone(),
+            name: self.name.trim_start_matches('/').to_owned(),
+            network: network.clone(),
+            is_running: true,
+            netns: Some(netns(&connection.endpoint)),
+        })
     }
 
     /// Whether the container has this endpoint, a placeholder from [`netns`].

@@ -105,9 +105,12 @@ impl Event {
         }
     }
 
-    /// Whether a network has been created or removed.
-    pub(crate) fn changes_networks(&self) -> bool {
-        self.r#type == "network" && matches!(self.action.as_str(), "create" | "destroy")
+    pub(crate) fn creates_network(&self) -> bool {
+        self.r#type == "network" && self.action == "create"
+    }
+
+    pub(crate) fn removes_network(&self) -> bool {
+        self.r#type == "network" && self.action == "destroy"
     }
 
     /// Whether the container joins or leaves a network that may belong to `driver`.
@@ -225,6 +228,11 @@ impl Docker {
     /// Inspects a container. The caller must compare it with its image (`members/image.rs`).
     pub(crate) async fn container(&self, id: &str) -> Result<Container> {
         self.read(&format!("/containers/{id}/json")).await
+    }
+
+    /// Like [`Self::container`], but returns `None` if the container has been removed.
+    pub(crate) async fn find_container(&self, id: &str) -> Result<Option<Container>> {
+        self.find(&format!("/containers/{id}/json")).await
     }
 
     /// Returns those of these containers that Docker is starting, or replacing with one that it is

@@ -4,14 +4,16 @@
 //! plugin's heartbeats.
 //!
 //! A scan is one full comparison of Docker with the router, to which it sends its changes as one
-//! batch. Events are read concurrently, because a scan can wait seconds for Docker, and a container
-//! that is stopping must stop being a backend of VIPs and shared DNS names at once. Those of
-//! containers outside Weft cause no scan.
+//! batch. Between two scans, `changes.rs` follows single containers. Events are read concurrently,
+//! because either can wait seconds for Docker, and a container that is stopping must stop being a
+//! backend of VIPs and shared DNS names at once.
 //!
 //! An attachment's `netns` is not a path here, but a placeholder made from Docker's endpoint ID
 //! (`ids::netns`).
 
-use std::cell::RefCell;
+mod changes;
+
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::rc::Rc;
@@ -21,7 +23,7 @@ use anyhow::{Result, bail};
 use futures_util::future::{join_all, join4, try_join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::{Mutex, Notify, watch};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep};
 use weft_api::{
     ApiError, Attachment, DOCKER_NETNS, DockerHeartbeat, DockerHost, ErrorCode, Request, Response,
     split_name,
@@ -92,9 +94,17 @@ pub(crate) struct Reconciler {
     outsiders: RefCell<BTreeMap<String, Container>>,
     /// The IDs of the containers that have had no event since they were inspected.
     unchanged: RefCell<BTreeSet<String>>,
-    /// The IDs of the containers whose events cause a scan: those on a Weft network, and those
-    /// that the heartbeat names.
+    /// The IDs of the containers on a Weft network.
     watched: RefCell<BTreeSet<String>>,
+    /// The IDs of those that have had an event since they were followed.
+    changed: RefCell<BTreeSet<String>>,
+    /// The IDs of the containers whose events cause a scan: those that should be on a Weft network
+    /// and are not.
+    irregular: RefCell<BTreeSet<String>>,
+    /// Docker's networks, and whether it has created one since it listed them.
+    networks: RefCell<Vec<Network>>,
+    has_new_network: Cell<bool>,
+    has_changed: Notify,
     /// The IDs of the other containers that have started, until they are inspected.
     started: RefCell<BTreeSet<String>>,
     has_started: Notify,
@@ -119,6 +129,11 @@ impl Reconciler {
             outsiders: RefCell::default(),
             unchanged: RefCell::default(),
             watched: RefCell::default(),
+            changed: RefCell::default(),
+            irregular: RefCell::default(),
+            networks: RefCell::default(),
+            has_new_network: Cell::default(),
+            has_changed: Notify::new(),
             started: RefCell::default(),
             has_started: Notify::new(),
             images: RefCell::default(),
@@ -177,7 +192,7 @@ impl Reconciler {
         }
     }
 
-    /// Asks for a scan, unless the event is about a container outside Weft.
+    /// Has the container or the network followed, or asks for a scan.
     fn handle_event(&self, event: &Event) {
         let id = event.container();
         self.unchanged.borrow_mut().remove(id);
@@ -185,8 +200,17 @@ impl Reconciler {
         if event.may_concern(&self.driver) {
             watched.insert(id.to_owned());
         }
-        if watched.contains(id) || event.changes_networks() {
+        let irregular = self.irregular.borrow();
+        // A new network may be the one that a stopped container lacks.
+        let is_awaited = event.creates_network() && !irregular.is_empty();
+        if irregular.contains(id) || is_awaited || event.removes_network() {
             self.needs_scan.notify_one();
+        } else if event.creates_network() {
+            self.has_new_network.set(true);
+            self.has_changed.notify_one();
+        } else if watched.contains(id) {
+            self.changed.borrow_mut().insert(id.to_owned());
+            self.has_changed.notify_one();
         } else if event.is_start() {
             self.started.borrow_mut().insert(id.to_owned());
             self.has_started.notify_one();
@@ -202,7 +226,7 @@ impl Reconciler {
                 if let Ok(container) = self.docker.container(&id).await
                     && container.left_out(&BTreeSet::new()).is_some()
                 {
-                    self.watched.borrow_mut().insert(id);
+                    self.irregular.borrow_mut().insert(id);
                     self.needs_scan.notify_one();
                 }
             }
@@ -224,7 +248,7 @@ impl Reconciler {
         self.send_requests(vec![entry]).await;
     }
 
-    /// Scans at once, and then after Docker's events.
+    /// Scans at once, and then whenever following single containers is not enough.
     async fn keep_scanning(&self) {
         let mut unlisted = Unlisted::default();
         let mut last_error = String::new();
@@ -245,7 +269,7 @@ impl Reconciler {
                     if let Some(stale_at) = unlisted.poll_timeout() {
                         next = next.min(stale_at.into());
                     }
-                    follows_event = timeout_at(next, self.needs_scan.notified()).await.is_ok();
+                    follows_event = self.follow_changes(next).await;
                 }
                 Err(error) => {
                     // Only an unbroken series of scans can declare an attachment stale.
@@ -279,9 +303,7 @@ impl Reconciler {
         // listed. If the lists below lack it, it has exited, and is not still starting. `Unlisted`
         // relies on that.
         let mut attachments = self.attachments().await?;
-        let Response::DockerHost(router) = self.host.call(Request::DockerHost).await? else {
-            bail!(ApiError::failed("unexpected response of the router"));
-        };
+        let router = self.router().await?;
         let networks = self.docker.networks().await?;
         let listed = self.docker.containers().await?;
         if self.recover(&mut attachments, &listed).await {
@@ -293,7 +315,13 @@ impl Reconciler {
             networks: Networks::new(&networks, &self.driver, &router),
         };
         let members = self.members(&listed, &scan).await?;
-        let heartbeat = self.network_findings(&networks, &listed, &scan);
+        let compared = listed.iter();
+        let compared =
+            compared.filter_map(|container| container.to_compare(&networks, &self.driver));
+        let mut heartbeat = DockerHeartbeat {
+            containers: compared.collect(),
+            ..DockerHeartbeat::default()
+        };
         self.watch(&members, &heartbeat, &listed);
 
         let is_complete = self.register_all(&members, &scan).await;
@@ -305,6 +333,8 @@ impl Reconciler {
         let in_use = BTreeSet::from_iter(listed.iter().map(|one| &one.image));
         self.images.borrow_mut().retain(|id, _| in_use.contains(id));
 
+        self.networks.replace(networks);
+        self.report_networks(&scan, &mut heartbeat);
         let heartbeat = self.container_findings(heartbeat, &scan).await;
         self.findings.send_replace(heartbeat);
 
@@ -358,13 +388,26 @@ impl Reconciler {
     }
 
     /// Follows the events of the containers that a scan has found, and forgets those that are
-    /// gone. One that is newer than the list has caused a further scan.
+    /// gone. One that is newer than the list is followed after the scan.
     fn watch(&self, members: &Members, heartbeat: &DockerHeartbeat, listed: &[Listed]) {
         let existing = BTreeSet::from_iter(listed.iter().map(|one| &one.id));
         let mut watched = self.watched.borrow_mut();
-        watched.retain(|id| existing.contains(id));
+        watched.retain(|id| existing.contains(id) || self.changed.borrow().contains(id));
         watched.extend(members.values().cloned());
-        watched.extend(heartbeat.containers.iter().map(|one| one.id.clone()));
+        let compared = heartbeat.containers.iter();
+        let irregular = compared.filter(|container| {
+            let netns = container.netns.as_ref();
+            netns.is_none_or(|netns| !members.contains_key(netns))
+        });
+        let irregular = irregular.map(|container| container.id.clone());
+        self.irregular.replace(irregular.collect());
+    }
+
+    async fn router(&self) -> Result<DockerHost> {
+        let Response::DockerHost(router) = self.host.call(Request::DockerHost).await? else {
+            bail!(ApiError::failed("unexpected response of the router"));
+        };
+        Ok(router)
     }
 
     async fn attachments(&self) -> Result<Vec<Attachment>> {
@@ -412,13 +455,9 @@ impl Reconciler {
             .extend(inspected.into_iter().flatten());
     }
 
-    /// Starts a heartbeat with Weft's networks, and the containers that belong on them.
-    fn network_findings(
-        &self,
-        networks: &[Network],
-        listed: &[Listed],
-        scan: &Scan<'_>,
-    ) -> DockerHeartbeat {
+    /// Writes Weft's networks into a heartbeat.
+    fn report_networks(&self, scan: &Scan<'_>, heartbeat: &mut DockerHeartbeat) {
+        let networks = self.networks.borrow();
         let ours = || {
             networks
                 .iter()
@@ -430,21 +469,30 @@ impl Reconciler {
                 network.pool = Some(pool.to_string());
             }
         }
-        DockerHeartbeat {
-            has_networks: Some(ours().next().is_some()),
-            // Without a range, nothing says which networks are private.
-            saved_networks: scan.router.range.map(|_| saved),
-            networks: ours().map(|network| network.name.clone()).collect(),
-            pools: ours().flat_map(Network::pools).cloned().collect(),
-            subnets: ours()
-                .filter_map(|network| Some((network.name.clone(), network.subnet()?)))
-                .collect(),
-            containers: listed
-                .iter()
-                .filter_map(|container| container.to_compare(networks, &self.driver))
-                .collect(),
-            ..DockerHeartbeat::default()
-        }
+        heartbeat.has_networks = Some(ours().next().is_some());
+        // Without a range, nothing says which networks are private.
+        heartbeat.saved_networks = scan.router.range.map(|_| saved);
+        heartbeat.networks = ours().map(|network| network.name.clone()).collect();
+        heartbeat.pools = ours().flat_map(Network::pools).cloned().collect();
+        let subnets = ours().filter_map(|network| Some((network.name.clone(), network.subnet()?)));
+        heartbeat.subnets = subnets.collect();
+    }
+
+    /// Describes a container to the sandboxes. Returns the short IDs of its endpoints.
+    fn describe(
+        &self,
+        entry: &Inspected,
+        neighbours: &Neighbours<'_>,
+        scan: &Scan<'_>,
+    ) -> Vec<String> {
+        let Some(described) = entry.describe(neighbours, scan.router.has_dns) else {
+            return Vec::new();
+        };
+        let endpoints = described.connections.endpoints.iter();
+        let ids = endpoints.map(|endpoint| endpoint.id().to_owned()).collect();
+        self.host
+            .sandboxes(|sandboxes, now| sandboxes.handle_described(described, now));
+        ids
     }
 
     /// Describes each container to the sandboxes, and adds what its inspection has shown.
@@ -461,19 +509,16 @@ impl Reconciler {
         let mut found = BTreeSet::new();
         for entry in inspected.values() {
             entry.report(&neighbours, &mut heartbeat);
-            if let Some(described) = entry.describe(&neighbours, scan.router.has_dns) {
-                let endpoints = described.connections.endpoints.iter();
-                found.extend(endpoints.map(|endpoint| endpoint.id().to_owned()));
-                self.host
-                    .sandboxes(|sandboxes, now| sandboxes.handle_described(described, now));
-            }
+            found.extend(self.describe(entry, &neighbours, scan));
         }
         self.host
             .sandboxes(|sandboxes, now| sandboxes.handle_scanned(&found, now));
         for container in self.outsiders.borrow().values() {
             if let Some((name, ignored)) = container.left_out(&heartbeat.networks) {
                 heartbeat.ignored_options.insert(name, vec![ignored]);
-                self.watched.borrow_mut().insert(container.id().to_owned());
+                self.irregular
+                    .borrow_mut()
+                    .insert(container.id().to_owned());
             }
         }
         heartbeat
@@ -577,7 +622,15 @@ impl Reconciler {
     }
 
     async fn inspect(&self, id: &str, scan: &Scan<'_>) -> Result<Container> {
-        let mut container = self.docker.container(id).await?;
+        let container = self.docker.container(id).await?;
+        self.compare_with_image(container, scan).await
+    }
+
+    async fn compare_with_image(
+        &self,
+        mut container: Container,
+        scan: &Scan<'_>,
+    ) -> Result<Container> {
         let mut image = self.images.borrow().get(container.image_id()).cloned();
         if image.is_none() {
             image = self.docker.image(&container).await?.map(Rc::new);
@@ -586,7 +639,8 @@ impl Reconciler {
                 .map(|image| (container.image_id().to_owned(), image));
             self.images.borrow_mut().extend(known);
         }
-        container.compare_with(image.as_deref(), scan.namespace_of(short(id)));
+        let namespace = scan.namespace_of(short(container.id()));
+        container.compare_with(image.as_deref(), namespace);
         Ok(container)
     }
 
