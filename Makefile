@@ -315,13 +315,12 @@ e2e-podman: tested
 ### 100 random sets of containers, on Docker's bridge driver and on Weft
 e2e-names: tested
 	WEFT_SEED=$(SEED) WEFT_SEEDS=$(or $(SEEDS),100) \
-	  $(RUN_TESTS) --test=e2e -- docker::differential docker::networks::generated
+	  $(RUN_TESTS) --test=e2e -- docker::networks::generated
 
 ### the tests of policies, names, restarts and saved rules, on the Docker and nft of Debian 13
 e2e-docker-13: tested
 	$(RUN_TESTS) $(call with_debian_13,docker.io docker-cli nftables) --test=e2e -- \
-	  --test-threads=1 policy_docker docker::differential docker::networks docker::restarts \
-	  saved_rules
+	  --test-threads=1 policy_docker docker::networks docker::restarts saved_rules
 
 # DEBIAN=12: only this release. QUICK=1: only the part that CI runs.
 ### the important tests of real hosts on the kernels of Debian 12 and 13, in a virtual machine

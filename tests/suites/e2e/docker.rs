@@ -1,7 +1,6 @@
 //! Docker's containers on two hosts: one network, names, restarts, and nothing left at the end.
 
 mod comparison;
-mod differential;
 mod names;
 mod networks;
 mod options;
@@ -10,6 +9,7 @@ mod restarts;
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -17,7 +17,7 @@ use weft_tests::docker::IMAGE;
 use weft_tests::host::leases;
 use weft_tests::host::mesh;
 use weft_tests::problems::{Code, wait_ended, wait_problem};
-use weft_tests::{Docker, Host, Netns, deadline, scenario};
+use weft_tests::{Docker, Host, Netns, command, deadline, scenario};
 
 const SOON: Duration = Duration::from_secs(15);
 /// On a busy machine, Docker takes long to start containers.
@@ -36,7 +36,16 @@ const CREATE: [&str; 7] = [
 
 /// Runs a command of Docker's client whose arguments have no spaces.
 fn words(docker: &Docker, line: &str) -> Result<String> {
-    docker.expect(&Vec::from_iter(line.split_whitespace()))
+    if !line.contains("--mac-address") {
+        return docker.expect(&Vec::from_iter(line.split_whitespace()));
+    }
+    // A newer client cannot pass that option to Docker 20.10, so prefer the distribution's.
+    let mut client = Command::new("docker");
+    client.env("PATH", format!("/usr/bin:{}", std::env::var("PATH")?));
+    client
+        .args(["--host", &docker.url()])
+        .args(line.split_whitespace());
+    command::run(&mut client, "", SERVICES)?.success(line)
 }
 
 /// Returns the network namespace and the address of a running container.

@@ -3,7 +3,7 @@
 
 use std::io::ErrorKind::WouldBlock;
 use std::io::{Read as _, Write as _};
-use std::net::{Ipv4Addr, TcpStream, UdpSocket};
+use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
 use std::process::Command;
 use std::thread;
 use std::time::Duration;
@@ -16,18 +16,16 @@ use weft_tests::{Docker, Netns, deadline, scenario};
 
 use super::{CREATE, SERVICES, SOON, enter, words};
 
-/// How long a query waits for the router, less the time that its shutdown may have taken.
+/// How long a query waits for the router or the plugin, less the time that a shutdown may take.
 const WAIT: Duration = Duration::from_secs(1);
-const STUB: (&str, u16) = ("127.0.0.11", 53);
+const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
+const STUB: (Ipv4Addr, u16) = (RESOLVER, 53);
 /// What the host's resolver, and the one in the LAN, answer for every name.
 const BY_HOST: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 1);
 const BY_LAN: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 2);
 /// As ufw has it.
 const FIREWALL: &str = "iptables -A INPUT -i lo -j ACCEPT && iptables -A INPUT -i eth+ -j ACCEPT \
                         && iptables -P INPUT DROP";
-/// How Weft 0.2.0 has redirected a container's queries.
-const FORMER_TABLE: &str = "nft 'table ip weftdns { chain output { type nat hook output priority \
-                            -101; ip daddr 127.0.0.11 udp dport 53 dnat to 169.254.32.53; }; }'";
 
 fn run(docker: &Docker, name: &str, options: &str) -> Result<Netns> {
     let run = format!("run -d --stop-timeout 0 --name {name} {options} {IMAGE} /bin/sleep 1000");
@@ -129,19 +127,48 @@ fn containers_resolve_with_any_options_behind_a_firewall_and_through_restarts() 
         }
         ensure!(of_host.heard("remote") + of_lan.heard("remote") == 0);
 
-        // A query waits for a router that restarts.
+        let reserved = "--network mynet --mac-address 06:77:c1:5e:09:b4";
+        let refusal = run(&here, "reserved", reserved).err();
+        ensure!(
+            format!("{refusal:?}").contains("is reserved"),
+            "{refusal:?}"
+        );
+
+        // The resolver's address is an ordinary one of the loopback interface.
+        for address in ["0.0.0.0:50051", "127.0.0.11:8080"] {
+            let server = plain.run(|| Ok(TcpListener::bind(address)?))?;
+            let to = (RESOLVER, server.local_addr()?.port()).into();
+            plain.run(|| Ok(TcpStream::connect_timeout(&to, SOON)?))?;
+        }
+        words(&here, "exec plain ping -c 1 -W 10 127.0.0.11")?;
+
+        // A new query waits for a router that restarts.
         hosts[0].terminate()?;
         let asked = deadline::now();
         let waiting = thread::scope(|scope| {
-            let waiting = scope.spawn(|| (ask_docker(&plain, "remote"), asked.elapsed()));
+            let waiting = scope.spawn(|| (ask_docker(&own, "own.weft.internal"), asked.elapsed()));
             hosts[0].launch(&[]).map(|_| waiting.join())
         })?;
         let (answer, took) = waiting.ok().context("the query has panicked")?;
         ensure!(
-            answer? == [remote] || took >= WAIT,
+            answer?.len() == 1 || took >= WAIT,
             "it gave up after {took:?}"
         );
         hosts[0].wait_ready()?;
+        wait_answer(&own, "remote.mynet", remote)?;
+
+        // Without the router, a name of Weft gets its last answer, Docker's own, or none.
+        hosts[0].terminate()?;
+        ensure!(ask_docker(&plain, "remote")? == [remote]);
+        ensure!(ask_docker(&own, "plain")? == [neighbour]);
+        for name in ["remote.mynet", "new.apps.example", "remote.weft.internal"] {
+            ensure!(ask_docker(&plain, name)?.is_empty(), "{name}");
+        }
+        ensure!(ask_docker(&plain, "example.net")? == [BY_HOST]);
+        hosts[0].launch(&[])?;
+        hosts[0].wait_ready()?;
+        wait_answer(&plain, "remote.mynet", remote)?;
+        ensure!(of_host.heard("remote") + of_host.heard("apps") == 0);
 
         let socket = mixed.run(|| Ok(UdpSocket::bind("0.0.0.0:0")?))?;
         socket.set_read_timeout(Some(SOON / 5))?;
@@ -162,10 +189,14 @@ fn containers_resolve_with_any_options_behind_a_firewall_and_through_restarts() 
         here.restart_plugin()?;
         deadline::until_true("the socket resolves again", SERVICES, follows)?;
 
+        // So it is after a crash, from the first query on.
         here.kill_plugin();
-        wait_answer(&mixed, "plain", neighbour)?;
-        wait_answer(&plain, "example.org", BY_HOST)?;
-        shell(&mixed, FORMER_TABLE)?;
+        let first = mixed.run(|| Ok(UdpSocket::bind("0.0.0.0:0")?))?;
+        first.set_read_timeout(Some(WAIT))?;
+        ensure!(ends_with(&first, "remote", BY_HOST).is_err());
+        for (name, address) in [("plain", neighbour), ("example.org", BY_HOST)] {
+            deadline::until_true(name, SOON, || ends_with(&first, name, address))?;
+        }
         here.restart_plugin()?;
         deadline::until_true("the socket follows the new plugin", SERVICES, follows)?;
         wait_answer(&mixed, "bridged", bridged)?;

@@ -1,7 +1,10 @@
 //! Runs random containers on Docker's bridge driver and on Weft, changes them in the same ways, and
 //! compares what they observe: who reaches whom and from which address, by TCP and UDP, what each
 //! name and published port leads to, and which addresses and connections outlast the changes. Some
-//! hosts have a firewall like ufw's, and some containers a DNS server of their own.
+//! hosts have a firewall like ufw's. Some containers have their own DNS server, MAC address,
+//! routing rules or firewall.
+//!
+//! It does not compare TTLs, the order of addresses, or the names of interfaces.
 //!
 //! ```text
 //!   oracle: all containers, on bridges          host1 ── Weft ── host2: each has some of them
@@ -10,6 +13,8 @@
 //! All seeds share the daemons and the networks. `WEFT_SEED` is the first, and `WEFT_SEEDS` says
 //! how many.
 
+mod habits;
+mod names;
 mod servers;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,6 +24,7 @@ use std::thread;
 use anyhow::{Context as _, Result, ensure};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
+use weft_api::Attachment;
 use weft_tests::dns::{Resolver, ask_docker, use_local_resolver};
 use weft_tests::docker::IMAGE;
 use weft_tests::host::mesh;
@@ -26,17 +32,19 @@ use weft_tests::{Docker, Host, Netns, deadline, scenario};
 
 use super::{CREATE, EXTERNAL, Running, SERVICES, SOON, words};
 use crate::policy_gaps::shell;
+use habits::Habit;
+use names::{ALIASES, ONE_HOP};
 use servers::{Connection, PORT, Server};
 
 const CONTAINERS: usize = 4;
 const CHANGES: usize = 3;
-/// Each network, with its options on Weft and on the bridge driver. One shared network alone means
-/// the same as a private one.
-const NETWORKS: [(&str, &str, &str); 4] = [
+/// Each network, with its options on Weft and on the bridge driver.
+const NETWORKS: [(&str, &str, &str); 5] = [
     ("front", "", ""),
     ("back", "--subnet 10.32.0.0/13", ""),
     ("closed", "--internal", "--internal"),
     ("edge", "--subnet 10.32.0.0/12", ""),
+    ("stage", "--subnet 10.32.0.0/12", ""),
 ];
 /// A network of the bridge driver also beside Weft's, on the first host.
 const LOCAL: &str = "local";
@@ -50,11 +58,18 @@ const RELOAD: &str =
 const VIP: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 50);
 /// An empty label stands for no project.
 const PROJECTS: [&str; 4] = ["", "shop", "shop", "blog"];
-const ALIASES: [&str; 3] = ["db", "web", "cache"];
+/// The first bytes of MAC addresses, among them those of Weft's containers and bridges, and those
+/// beside the reserved ones.
+const MAC_PREFIXES: [&str; 6] = ["00:16", "02:57", "06:78", "0a:58", "0e:00", "fe:ff"];
 const LAUNCH: [&str; 2] = ["--ipv6-prefix", "fd00:32::/96"];
 
 fn pick<T: Copy>(all: &[T], random: &mut StdRng) -> T {
     all[random.random_range(0..all.len())]
+}
+
+/// Whether a network's containers reach those of the other such network, unlike on bridges.
+fn is_shared(network: &str) -> bool {
+    matches!(network, "edge" | "stage")
 }
 
 /// A container. It is called `c0` and so on, by its position.
@@ -69,6 +84,11 @@ struct Drawn {
     binds_one: bool,
     /// The argument of `--dns`.
     dns: Option<Ipv4Addr>,
+    hostname: Option<&'static str>,
+    /// Its Compose service.
+    service: Option<&'static str>,
+    mac: Option<String>,
+    habit: Habit,
 }
 
 /// Returns the host's port that the container at this position publishes.
@@ -92,11 +112,21 @@ impl Drawn {
             project: pick(&PROJECTS, random),
             binds_one: random.random_bool(0.5),
             dns: random.random_bool(0.25).then_some(lan),
+            hostname: random.random_bool(0.3).then(|| pick(&ALIASES, random)),
+            service: None,
+            mac: random.random_bool(0.5).then(|| {
+                let rest = random.random::<[u8; 4]>().map(|byte| format!("{byte:02x}"));
+                format!("{}:{}", pick(&MAC_PREFIXES, random), rest.join(":"))
+            }),
+            habit: pick(&Habit::ALL, random),
         };
         for _ in 0..pick(&[1, 2, 2, 3], random) {
             let network = drawn.pick_network(random);
             drawn.networks.insert(network, pick(&ALIASES, random));
         }
+        let is_service = !drawn.project.is_empty() && random.random_bool(0.5);
+        let mut aliases = drawn.networks.values().copied();
+        drawn.service = aliases.find(|alias| is_service && !alias.contains('.'));
         drawn
     }
 
@@ -116,13 +146,19 @@ impl Drawn {
         let mut networks = self.networks.iter();
         let create = networks.next().map(|(network, alias)| {
             let ports = format!("{}:{PORT}", published(at));
-            let dns = self.dns.map(|server| format!("--dns {server}"));
+            let options = [
+                self.dns.map(|server| format!("--dns {server}")),
+                self.hostname.map(|name| format!("--hostname {name}")),
+                self.service
+                    .map(|name| format!("--label com.docker.compose.service={name}")),
+                self.mac.as_ref().map(|mac| format!("--mac-address {mac}")),
+            ];
             format!(
                 "create --name c{at} --stop-timeout 0 --label com.docker.compose.project={} \
                  -p {ports} -p {ports}/udp {} \
                  --network {network} --network-alias {alias} {IMAGE} /bin/sleep 1000",
                 self.project,
-                dns.unwrap_or_default()
+                Vec::from_iter(options.into_iter().flatten()).join(" ")
             )
         });
         let connect = |(network, alias)| format!("network connect --alias {alias} {network} c{at}");
@@ -143,8 +179,11 @@ impl Drawn {
             self.networks.insert(network, alias);
             let command = format!("network connect --alias {alias} {network} c{at}");
             (vec![command], Effect::Nothing)
-        } else if random.random_bool(0.5) {
+        } else if random.random_bool(0.3) {
             (vec![format!("restart c{at}")], Effect::Restarts)
+        } else if random.random_bool(0.4) {
+            let commands = ["stop", "start"].map(|verb| format!("{verb} c{at}"));
+            (commands.into(), Effect::Restarts)
         } else {
             let removal = vec![format!("rm --force c{at}")];
             ([removal, self.commands(at)].concat(), Effect::Restarts)
@@ -162,6 +201,8 @@ struct Seen {
     answers: BTreeMap<(usize, String), BTreeSet<Endpoint>>,
     /// The clients that reach a server on the hosts' LAN.
     external: BTreeSet<usize>,
+    /// The types for which each client gets an outside answer about a public name.
+    forwarded: Vec<BTreeSet<u16>>,
 }
 
 /// The address from which each server sees each client that reaches it.
@@ -212,6 +253,19 @@ impl Side {
             }
             Ok(reached)
         })
+    }
+
+    /// Waits until a container's main table has the subnet of each of its addresses.
+    fn wait_subnets(&self, at: usize) -> Result<()> {
+        let Running { netns, addresses } = &self.0[at];
+        let has_all = || {
+            let routes = netns.ip("-4 route")?;
+            let words = routes.split_whitespace();
+            let is_source = |own: &Ipv4Addr| words.clone().any(|word| word == own.to_string());
+            ensure!(addresses.values().all(is_source), "{routes}");
+            Ok(true)
+        };
+        deadline::until_true(&format!("c{at} has its subnets"), SOON, has_all).map(drop)
     }
 
     fn address(&self, (at, network): &Endpoint) -> Option<Ipv4Addr> {
@@ -270,17 +324,22 @@ impl Side {
         Server::start(&container.netns, address)?.source(client, to.into())
     }
 
-    fn look(&self, lan: Ipv4Addr) -> Result<Seen> {
+    /// `option` is the data of the EDNS options.
+    fn look(&self, lan: Ipv4Addr, option: &str) -> Result<Seen> {
         let endpoints = self.endpoints();
         let mut seen = Seen {
             reached: self.reached(IpAddr::V4)?,
             ..Seen::default()
         };
-        let own_names = (0..CONTAINERS).map(|at| format!("c{at}"));
-        let names = Vec::from_iter(own_names.chain(ALIASES.map(str::to_owned)));
+        let names = names::queries();
         for (at, client) in self.0.iter().enumerate() {
             seen.external
                 .extend(client.connects(lan, 80)?.then_some(at));
+            // Docker's own resolver passes options on before version 29.
+            let is_on_weft = client.addresses.keys().any(|network| network != LOCAL);
+            let option = if is_on_weft { option } else { "bridged!" };
+            let forwarded = names::forwarded_types(&client.netns, option)?;
+            seen.forwarded.push(forwarded);
             for name in &names {
                 let mut found = BTreeSet::new();
                 for address in ask_docker(&client.netns, name)? {
@@ -303,36 +362,16 @@ fn has_version((_, network): &Endpoint, version: fn(Ipv4Addr) -> IpAddr) -> bool
     network != LOCAL || version(VIP).is_ipv4()
 }
 
-/// Checks an answer. It is the bridge's, unless several projects have the alias on the client's
-/// networks. Docker then mixes them, while Weft prefers the client's own.
-fn is_right(
-    all: &[Drawn],
-    (client, name): &(usize, String),
-    found: &BTreeSet<Endpoint>,
-    on_bridge: &BTreeSet<Endpoint>,
-) -> bool {
-    let client = &all[*client];
-    let mut holders = BTreeSet::new();
-    for (at, one) in all.iter().enumerate() {
-        for (network, alias) in &one.networks {
-            if alias == name && client.networks.contains_key(network) {
-                holders.insert((at, (*network).to_owned()));
-            }
-        }
+/// Returns the cells in which a client on one shared network reaches an address on another.
+fn across_shared(all: &[Drawn], side: &Side) -> BTreeSet<(usize, Endpoint)> {
+    let is_on_shared = |at: &usize| all[*at].networks.keys().any(|name| is_shared(name));
+    let mut cells = BTreeSet::new();
+    for client in (0..all.len()).filter(is_on_shared) {
+        let servers = side.endpoints().into_values();
+        let servers = servers.filter(|(at, network)| *at != client && is_shared(network));
+        cells.extend(servers.map(|server| (client, server)));
     }
-    let projects =
-        |set: &BTreeSet<Endpoint>| BTreeSet::from_iter(set.iter().map(|(at, _)| all[*at].project));
-    if client.networks.contains_key(LOCAL) {
-        // Weft's networks are searched before those of other drivers.
-        return projects(&holders).len() > 1 || found.is_empty() == on_bridge.is_empty();
-    }
-    if projects(&holders).len() < 2 {
-        return found == on_bridge;
-    }
-    let has_own = !client.project.is_empty() && projects(&holders).contains(client.project);
-    found.is_subset(&holders)
-        && projects(found).len() < 2
-        && (!has_own || projects(found).contains(client.project))
+    cells
 }
 
 /// Repeats a `connect` that has failed because Docker 20.10 has not restored the interfaces of a
@@ -352,6 +391,8 @@ fn run_as_the_guide_says(docker: &Docker, command: &str) -> Result<()> {
 struct Lab {
     hosts: Vec<Host>,
     dockers: Vec<Docker>,
+    /// Those of the two hosts with Weft, and that of the LAN.
+    resolvers: Vec<Resolver>,
     lan: Host,
     /// The VIP's port for the current seed, and the position of its backend.
     vip: (u16, usize),
@@ -378,10 +419,16 @@ impl Lab {
         let lan = self.lan.address();
         let bridge = Side::find(all, [&self.dockers[2]; 2])?;
         let weft = Side::find(all, [&self.dockers[0], &self.dockers[1]])?;
+        // Weft's containers may get their further routes a moment after `network connect`.
+        for (at, drawn) in all.iter().enumerate() {
+            weft.wait_subnets(at)?;
+            drawn.habit.run(&bridge.0[at].netns)?;
+            drawn.habit.run(&weft.0[at].netns)?;
+        }
         let agree = || {
             let (expected, seen) = thread::scope(|scope| {
-                let oracle = scope.spawn(|| bridge.look(lan));
-                let seen = weft.look(lan);
+                let oracle = scope.spawn(|| bridge.look(lan, "oracle!!"));
+                let seen = weft.look(lan, ONE_HOP);
                 (oracle.join(), seen)
             });
             let expected = expected.ok().context("the oracle has panicked")??;
@@ -393,7 +440,7 @@ impl Lab {
             let sources = bridge.sources(&expected.reached, IpAddr::V4)?;
             let by_ipv6 = (ipv6 as fn(_) -> _, &weft.reached(ipv6)?);
             for (version, reached) in [by_ipv6, (IpAddr::V4, &seen.reached)] {
-                let mut expected = expected.reached.clone();
+                let mut expected = &expected.reached | &across_shared(all, &weft);
                 expected.retain(|(_, to)| has_version(to, version));
                 let (more, fewer) = (reached - &expected, &expected - reached);
                 ensure!(
@@ -402,28 +449,63 @@ impl Lab {
                     version(Ipv4Addr::new(10, 32, 0, 0))
                 );
                 for (cell, source) in weft.sources(reached, version)? {
-                    ensure!(source == sources[&cell], "{cell:?} sees {source:?}");
+                    let is_right = sources
+                        .get(&cell)
+                        .is_none_or(|expected| source == *expected);
+                    ensure!(is_right, "{cell:?} sees {source:?}");
                 }
             }
             self.compare_ports(all, &bridge, &weft)?;
             for (query, found) in &seen.answers {
-                let on_bridge = &expected.answers[query];
+                names::check(all, query, found, &expected.answers[query])?;
+            }
+            // Docker 20.10 forwards some queries of a container with only internal networks.
+            for at in (0..CONTAINERS).filter(|at| all[*at].first_network().is_some()) {
+                let [types, on_bridge] = [&seen, &expected].map(|side| &side.forwarded[at]);
                 ensure!(
-                    is_right(all, query, found, on_bridge),
-                    "{query:?} is {found:?}, and on a bridge {on_bridge:?}"
+                    types == on_bridge,
+                    "c{at} forwards {types:?}, not {on_bridge:?}"
                 );
             }
             Ok(Some(()))
         };
         deadline::until("Weft agrees with the bridges", SERVICES, agree)?;
+        let heard = self
+            .resolvers
+            .iter()
+            .map(|resolver| resolver.heard(ONE_HOP));
+        ensure!(
+            heard.sum::<usize>() == 0,
+            "an EDNS option has been passed on"
+        );
+        self.wait_attachments(all)?;
         Ok([bridge, weft])
+    }
+
+    /// Waits until each router has one attachment for each of Docker's endpoints, and no other.
+    fn wait_attachments(&self, all: &[Drawn]) -> Result<()> {
+        for (at, host) in self.hosts[..2].iter().enumerate() {
+            let here = all.iter().filter(|drawn| drawn.host == at);
+            let networks = here.flat_map(|drawn| drawn.networks.keys());
+            let count = networks.filter(|network| **network != LOCAL).count();
+            deadline::until_true("the router has Docker's endpoints", SERVICES, || {
+                let attachments = host.status()?["attachments"].take();
+                let attachments: Vec<Attachment> = serde_json::from_value(attachments)?;
+                let is_whole = |own: &Attachment| own.is_docker() && !own.names.is_empty();
+                let is_right = attachments.len() == count && attachments.iter().all(is_whole);
+                ensure!(is_right, "{attachments:?}");
+                Ok(true)
+            })?;
+        }
+        Ok(())
     }
 
     /// Checks that the LAN reaches by a published port, and by the VIP, what it does on a bridge.
     fn compare_ports(&self, all: &[Drawn], bridge: &Side, weft: &Side) -> Result<()> {
         let lan = self.lan.netns();
         for one @ (at, drawn) in all.iter().enumerate() {
-            let Some(network) = drawn.first_network() else {
+            let first = drawn.first_network();
+            let Some(network) = first.filter(|_| drawn.habit.answers_outside()) else {
                 continue;
             };
             let port_of = |host: usize| (self.hosts[host].address(), published(at));
@@ -450,14 +532,17 @@ impl Lab {
         Ok(())
     }
 
-    /// Restarts a plugin, a router, or Docker with `live-restore`, or reloads a firewall.
-    fn disturb(&mut self, random: &mut StdRng) -> Result<()> {
-        let host = random.random_range(0..2);
-        match random.random_range(0..4) {
+    /// Restarts a plugin, a router with or without its state, or Docker with `live-restore`, or
+    /// reloads a firewall. The seeds take turns at these.
+    fn disturb(&mut self, seed: u64, host: usize) -> Result<()> {
+        match seed % 5 {
             0 => self.dockers[host].restart_plugin(),
-            1 => {
+            kind @ (1 | 4) => {
                 let peer = self.hosts[1 - host].address().to_string();
                 self.hosts[host].terminate()?;
+                for name in ["state", "state.previous"].iter().filter(|_| kind == 1) {
+                    std::fs::remove_file(self.hosts[host].state_dir().join(name))?;
+                }
                 self.hosts[host].launch(&[&LAUNCH[..], &[&peer]].concat())?;
                 self.hosts[host].wait_ready().map(drop)
             }
@@ -488,7 +573,8 @@ impl Lab {
         let before = self.compare(&all).with_context(|| format!("{all:?}"))?;
         let connections = [before[0].connect_all()?, before[1].connect_all()?];
 
-        self.disturb(&mut random)?;
+        self.disturb(seed, all[backend].host)?;
+        self.wait_attachments(&all)?;
         let mut changes = Vec::new();
         let mut effects = Vec::new();
         for _ in 0..CHANGES {
@@ -532,10 +618,11 @@ fn containers_observe_what_they_do_on_bridges() -> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(3)?;
         let mut dockers = Vec::new();
+        let mut resolvers = Vec::new();
         for host in &mut hosts {
             shell(host, FIREWALL)?;
             let resolver = use_local_resolver(fabric, host)?;
-            Resolver::start(host, Ipv4Addr::LOCALHOST, EXTERNAL)?;
+            resolvers.push(Resolver::start(host, Ipv4Addr::LOCALHOST, EXTERNAL)?);
             dockers.push(Docker::start_with(
                 fabric,
                 host,
@@ -563,7 +650,7 @@ fn containers_observe_what_they_do_on_bridges() -> Result<()> {
         }
 
         let outside = fabric.host("lan")?;
-        Resolver::start(&outside, outside.address(), EXTERNAL)?;
+        resolvers[2] = Resolver::start(&outside, outside.address(), EXTERNAL)?;
         let server = outside
             .netns()
             .run(|| Ok(TcpListener::bind("0.0.0.0:80")?))?;
@@ -571,10 +658,11 @@ fn containers_observe_what_they_do_on_bridges() -> Result<()> {
         let mut lab = Lab {
             hosts,
             dockers,
+            resolvers,
             lan: outside,
             vip: (9000, 0),
         };
-        weft_tests::seeds(1..3).try_for_each(|seed| {
+        weft_tests::seeds(1..4).try_for_each(|seed| {
             // Make room in the server's backlog.
             while server.accept().is_ok() {}
             lab.play(seed).with_context(|| format!("WEFT_SEED={seed}"))
