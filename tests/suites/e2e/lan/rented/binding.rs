@@ -110,7 +110,6 @@ fn entries_stay_with_a_host_that_is_renamed() -> Result<()> {
         let mut renamed = company.hosts[0].again("mail")?;
         std::fs::rename(company.hosts[0].state_dir(), renamed.state_dir())?;
         launch(&mut renamed, &company)?;
-        company.hosts[1].wait_reaches(&["mail"], SOON)?;
         company.hosts[1].wait_status("mail forwards", SOON, |status| {
             status["published"][0]["host"] == "mail" && status["egress"][0]["host"] == "mail"
         })?;

@@ -143,6 +143,7 @@ fn the_quick_start_leaves_the_secret_in_the_office() -> Result<()> {
         let internet = Internet::new(fabric)?;
         for machine in &internet.machines[..2] {
             copy_archive(machine, "weft")?;
+            shell(machine, "tar -xzf weft-*.tar.gz")?;
         }
         let office = internet.office();
         office.shell("ip netns add smtp")?;
