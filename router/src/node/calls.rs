@@ -304,7 +304,9 @@ impl Calls<'_> {
             may_return,
             since: self.call.since,
         };
-        self.decide(|peers, now| peers.remove(name, removal, now))
+        let vips = &self.local.vips;
+        let response = vips.remove_peer(name, removal, self.peers, self.now)?;
+        Ok(self.save(response))
     }
 
     fn remove_lost_peers(&mut self, names: &[String]) -> Attempt {
