@@ -57,6 +57,11 @@ pub struct Needs {
     answers_without_route: bool,
     /// See [`Desired::has_egress`].
     has_egress: bool,
+    /// Whether this host routes the replies of its backends.
+    has_backends: bool,
+    /// The bridges on which the packets of backends and egress clients arrive by another interface
+    /// than the route to their source has.
+    asymmetric: BTreeSet<String>,
     /// Whether containers reach external networks through this host, over IPv4 and over IPv6.
     forwards: bool,
     forwards6: bool,
@@ -73,7 +78,18 @@ impl Needs {
         let subnets = &rules.subnets;
         let routed = || subnets.routes.keys();
         let is_outward = |masquerade: &Masquerade| masquerade.outward;
+        let vips = &rules.vips;
+        let has_backends = vips.return_path.has_backends();
+        let mut asymmetric = BTreeSet::new();
+        if has_backends || (links.has_egress && !vips.egress.is_empty()) {
+            asymmetric.insert(links.bridge.to_string());
+        }
+        if has_backends {
+            asymmetric.extend(vips.confined.keys().cloned());
+        }
         Self {
+            has_backends,
+            asymmetric,
             host: host.clone(),
             bridge: links.bridge.clone(),
             ranges: links.ranges.clone(),
@@ -110,6 +126,8 @@ impl Needs {
             has_routes: false,
             other_bridges: BTreeSet::new(),
             has_egress: false,
+            has_backends: false,
+            asymmetric: BTreeSet::new(),
             forwards: false,
             forwards6: false,
             forwarding6: BTreeSet::new(),

@@ -161,8 +161,11 @@ base_chains! {
     }
     PACKETS "filter-prerouting-late" = Prerouting filter -90 {
         EGRESS_MARK = "egress/prerouting", "Marks packets for the owner of their egress IP";
+        EGRESS_GUARD = "guard/prerouting", "Closes an egress while the kernel rejects its rules";
         ROUTE_MARK = "subnets/prerouting",
             "Marks packets for their announcer, which overrides an egress IP";
+        RETURN_MARK = "return/prerouting",
+            "Marks a backend's replies for the host through which their connection came";
     }
 
     // It is for this host. IPVS takes its services at 99.
@@ -186,6 +189,8 @@ base_chains! {
         NOT_A_ROUTER = "forwarding/forward",
             "Forwards nothing between NICs while `ip_forward` is 0";
         ROUTE_FORWARD = "subnets/forward", "Keeps this host's subnets on their own NICs";
+        RETURN_FORWARD = "return/forward",
+            "Lets containers without external access use their default route only for replies";
     }
 
     // Or this host sends it.
@@ -207,6 +212,7 @@ base_chains! {
         ROUTE_REPLIES = "subnets/own-replies", "Returns replies the way their connection came";
         POLICY_OUTPUT = "output", "Policies for what the host and IPVS send";
         EGRESS_REDIRECTS = "egress/output", "Suppresses ICMP redirects to containers";
+        RETURN_REDIRECTS = "return/output", "Suppresses ICMP redirects to backends";
         NIC_REDIRECTS = "forwarding/output", "Suppresses ICMP redirects on NICs";
     }
 
@@ -226,7 +232,9 @@ base_chains! {
         ROUTE_SNAT = "subnets/postrouting", "Masquerades towards routed subnets";
         EGRESS_SNAT = "egress/postrouting", "SNAT to an egress IP";
         VIP_SNAT = "published/postrouting",
-            "SNAT of a VIP's clients to this host's SNAT address; masquerades hairpin connections";
+            "Keeps a client's address, or translates it; keeps the public port of a backend's UDP";
+        RETURN_SNAT = "return/postrouting",
+            "Gives the clients of a backend without a default route the DNS server's address";
     }
     PACKETS "nat-postrouting-late" = Postrouting nat 100 {
         HOST_PORT_HAIRPIN = "hostports/postrouting",
@@ -237,6 +245,8 @@ base_chains! {
     PACKETS "filter-postrouting-late" = Postrouting filter 400 skips_judged true {
         RANGE_BY_NIC = "boundary/sent",
             "Notes the addresses in the range that the host's own routes lead to by a NIC";
+        RETURN_UNMARK = "return/unmark",
+            "Clears the mark of a backend's reply, and drops one that would leave by a NIC";
         EGRESS_UNMARK = "egress/unmark",
             "Clears the mark, which would also route the VXLAN packet";
         ROUTE_UNMARK = "subnets/unmark",
@@ -264,7 +274,7 @@ numbers! {
     RULE_VRF = 675, "Packets in a VRF skip all of these rules";
     RULE_FROM_CONTAINERS = 676, "Packets from containers skip the next rule";
     RULE_REVERSE_PATH = 677, "`rp_filter` ignores the announcer's mark on a machine's packet";
-    RULE_MARKED = 678, "A marked packet goes to its announcer, or to the owner of its egress IP";
+    RULE_MARKED = 678, "A marked packet goes to its announcer, its egress or its entrance";
     RULE_BYPASS = 679, "The mesh, the API server, replies to a NIC and narrower routes skip 680";
     RULE_GUARD = 680, "All else for a remote subnet goes into the overlay, or nowhere";
     RULE_END = 681, "Does nothing; the host's own rules follow";
@@ -278,7 +288,7 @@ numbers! {
     MARK_UNDERLAY = 0x7400_0000, "The packet takes the host's own routes, even to a remote subnet";
     MARK_ARRIVED = 0x7500_0000, "A frame for this host has passed the rules of the bridge";
     MARKS_OF_ROUTES = 0x7600_0000, "Plus bridge and announcer: a subnet route, and its table";
-    MARKS_OF_EGRESS = 0x7700_0000, "Plus bridge and address: an egress IP, and its table";
+    MARKS_OF_EGRESS = 0x7700_0000, "Plus bridge and number: an egress or entrance, and its table";
     MARK_JUDGED = 0x8000_0000, "One bit, beside any other mark: all rules have passed the frame";
 }
 
@@ -297,7 +307,7 @@ pub const ANNOUNCER_LABELS: u16 = 96;
 numbers! {
     /// The other conntrack labels.
     LABELS: Label;
-    BY_EGRESS_HOST = Label(120), "It came from a client of a container's egress host";
+    BY_ENTRANCE = Label(120), "Another host has forwarded it from a published port, without SNAT";
     FORWARDED = Label(121), "A VIP rule has sent the connection to a backend on another host";
     FROM_GUEST = Label(122), "The connection goes from a guest of this host to a remote subnet";
     FROM_OVERLAY = Label(123), "It came from another host, through the overlay";

@@ -60,6 +60,7 @@ pub(crate) mod io;
 mod marks;
 mod midstream;
 mod networks;
+mod outdated;
 mod packets;
 pub(crate) mod permits;
 mod rules;

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!  ingress   client ──► VIP ──(DNAT)──► one of several containers       `vip/ingress.rs`
+//!  replies   container ──► the host through which its client came       `vip/return_path.rs`
 //!  egress    container ──► owner of the VIP ──(SNAT)──► server          `vip/egress.rs`
 //! ```
 //!
@@ -12,11 +13,11 @@
 //! A host can also use its own addresses in place of a VIP. It is then the fixed owner.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use ipnet::IpNet;
-use weft_nftables::{Flow, Set};
-use weft_policy::{Block, DNS_ADDRESS, ranges};
+use weft_nftables::Set;
+use weft_policy::{Block, ranges};
 
 use crate::MacAddr;
 use crate::nat::Protocol;
@@ -25,15 +26,31 @@ mod address;
 mod dispatch;
 pub(crate) mod egress;
 pub mod frames;
+pub(crate) mod guard;
 pub(crate) mod ingress;
 pub(crate) mod io;
+pub(crate) mod return_path;
+mod senders;
+pub(crate) mod stale;
 mod through_host;
 
 pub use address::{ExternalAddress, Source};
+pub use return_path::{ReturnPath, Service};
+pub use senders::Senders;
+pub use through_host::Site;
 pub use weft_nftables::IpVersion;
 
 /// The link-local IPv4 addresses (RFC 3927), at which clouds have their metadata services.
 pub const LINK_LOCAL: IpNet = IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(169, 254, 0, 0)), 16);
+
+/// Returns the source of an external client that a backend could not answer at its own address. It
+/// is in no private network, and no machine has it (RFC 7335, RFC 9780).
+pub fn stand_in(ip: IpVersion) -> IpAddr {
+    match ip {
+        IpVersion::V4 => Ipv4Addr::new(192, 0, 0, 7).into(),
+        IpVersion::V6 => Ipv6Addr::new(0x100, 0, 0, 1, 0, 0, 0, 7).into(),
+    }
+}
 
 /// The desired VIP state of this host. The default has no VIPs.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -41,6 +58,10 @@ pub struct DesiredVips {
     /// Whether the router needs the list of NICs. It must be set whenever there is a VIP, because
     /// `VipKeeper::converge` may otherwise skip its work.
     pub is_watched: bool,
+    /// Whether records of peers may still be missing after a start.
+    pub is_catching_up: bool,
+    /// The networks in which containers reach each other without a route.
+    pub ranges: BTreeSet<IpNet>,
     /// The VIPs that this host owns.
     pub owned: BTreeMap<IpAddr, OwnedVip>,
     /// The VIPs on which the host's own sockets and its containers' host ports are unreachable.
@@ -54,19 +75,27 @@ pub struct DesiredVips {
     /// router needs to know whether a socket has one of them.
     pub probes: BTreeMap<u64, Frontend>,
     /// This host's *SNAT addresses* on the bridge, at most one for each IP version. They are the
-    /// source of the clients that it forwards to other hosts, and of nothing else.
+    /// source of the containers that it forwards to other hosts, and of nothing else.
     pub snat_addresses: BTreeSet<IpAddr>,
     /// The published ports that this host does not translate, so that its new connections go to the
     /// VIP's owner.
     pub via_owner: BTreeSet<Frontend>,
     /// The egress configuration of each VIP, and of each host that stands in for one.
     pub egress: BTreeMap<Source, Egress>,
-    /// The backends on other hosts whose replies return through this host, because it is their
-    /// egress. They see their clients' addresses.
+    /// The backends on other hosts whose replies return through this host. They see their external
+    /// clients' addresses.
     pub transparent: BTreeSet<IpAddr>,
-    /// The networks of the clients that need SNAT all the same, because those backends have other
-    /// routes to them.
+    /// The networks of the clients that get the [`stand_in`] all the same, because a reply to them
+    /// would end on the backend's host.
     pub opaque: BTreeSet<IpNet>,
+    /// The addresses of this host's containers on other bridges. They are no external clients.
+    pub neighbours: BTreeSet<IpAddr>,
+    /// The backends whose datagrams leave with the ports of a frontend.
+    pub senders: BTreeMap<Frontend, Senders>,
+    /// What this host does for its own backends.
+    pub return_path: ReturnPath,
+    /// The sources on each other bridge whose packets would leave by the wrong way without rules.
+    pub confined: BTreeMap<String, BTreeSet<IpAddr>>,
     /// The bridges of other programs on which our containers have ports.
     pub other_bridges: BTreeSet<String>,
     /// The interfaces that must forward IPv6.
@@ -110,10 +139,7 @@ pub struct Backend {
     pub address: SocketAddr,
     /// Whether the container runs on this host.
     pub is_local: bool,
-    /// Whether the backend's replies always return through this host, so that the client's source
-    /// address can be preserved. Otherwise SNAT is applied.
-    pub sees_client: bool,
-    /// Whether that SNAT is to this host's SNAT address, and not to its bridge address.
+    /// Whether this host's SNAT address is in its network. Otherwise the bridge address is used.
     pub uses_snat_address: bool,
     /// Whether the backend is reachable only while the router runs.
     pub needs_router: bool,
@@ -130,8 +156,8 @@ pub struct Egress {
     pub clients: BTreeMap<IpAddr, IpAddr>,
     /// The owner of the VIP.
     pub owner: VipOwner,
-    /// The MAC address of the owner's bridge, if that is another host which stands in for a VIP.
-    pub owner_mac: Option<MacAddr>,
+    /// Where the egress host is, which decides about private destinations.
+    pub site: Site,
     /// The external networks that the containers reach as if they had no egress.
     pub direct: BTreeSet<IpNet>,
 }
@@ -197,7 +223,7 @@ impl DesiredVips {
     /// Whether any VIP has ingress or egress configured.
     /// The addresses of containers on other bridges are needed only in that case.
     pub fn has_ingress_or_egress(&self) -> bool {
-        !self.ingress.is_empty() || !self.egress.is_empty()
+        !self.ingress.is_empty() || !self.egress.is_empty() || self.return_path.has_backends()
     }
 
     /// Returns the addresses for which this host has ingress rules, or would have them.
@@ -207,18 +233,25 @@ impl DesiredVips {
         closed.chain(frontends).collect()
     }
 
-    /// Whether containers of this host may answer clients through another host, their egress.
-    pub fn has_remote_egress_host(&self) -> bool {
+    /// Whether containers of this host may answer clients through another host.
+    pub fn has_remote_clients(&self) -> bool {
         let mut all = self.egress.iter();
-        all.any(|(source, egress)| {
-            matches!(source, Source::Host(..)) && egress.owner != VipOwner::Here
-        })
+        self.return_path.has_backends()
+            || all.any(|(source, egress)| {
+                matches!(source, Source::Host(..)) && egress.owner != VipOwner::Here
+            })
     }
 
-    /// Whether a port is published on the host's own addresses.
-    pub(crate) fn has_host_ports(&self) -> bool {
-        let mut frontends = self.ingress.keys();
-        frontends.any(|frontend| matches!(frontend.address, ExternalAddress::Host(_)))
+    /// Whether other hosts forward clients to backends on this one.
+    pub fn has_entrances(&self) -> bool {
+        !self.return_path.entrances.is_empty() || self.inherits_return_path()
+    }
+
+    /// Whether the return path of the router's previous run stays, because the entrances only seem
+    /// to be missing.
+    pub(crate) fn inherits_return_path(&self) -> bool {
+        let path = &self.return_path;
+        self.is_catching_up && path.has_backends() && path.entrances.is_empty()
     }
 
     /// Whether `other` differs at most in its backends and egress clients. Only the VIP tables
@@ -230,6 +263,12 @@ impl DesiredVips {
     fn without_containers(&self) -> Self {
         let mut rest = self.clone();
         rest.transparent.clear();
+        rest.neighbours.clear();
+        rest.senders.clear();
+        rest.return_path.routeless.clear();
+        for service in rest.return_path.services.values_mut() {
+            service.addresses.clear();
+        }
         for backends in rest.ingress.values_mut() {
             backends.clear();
         }
@@ -238,99 +277,21 @@ impl DesiredVips {
         }
         rest
     }
-
-    /// Whether the change from `before` can [invalidate](Self::invalidates) any conntrack entry.
-    pub(crate) fn may_invalidate(&self, before: &Self) -> bool {
-        let mut not_tcp = self
-            .ingress
-            .iter()
-            .filter(|(frontend, _)| frontend.protocol != Protocol::Tcp);
-        self.egress != before.egress
-            || self.transparent != before.transparent
-            || self.ingress.keys().ne(before.ingress.keys())
-            || not_tcp.any(|(port, backends)| before.ingress.get(port) != Some(backends))
-    }
-
-    /// Whether the conntrack entry `flow` must be deleted because the desired state changed from
-    /// `before` to `self`. `host` has this host's addresses, if either has ports on them.
-    pub(crate) fn invalidates(&self, before: &Self, flow: &Flow, host: &BTreeSet<IpAddr>) -> bool {
-        // `destination` is the address that the client asked for, and `server` is that after DNAT.
-        // Egress applies only to connections without DNAT.
-        let client = flow.client.ip();
-        if flow.server == flow.destination
-            && self.egress_of(client, flow) != before.egress_of(client, flow)
-        {
-            return true;
-        }
-        let is_tcp = flow.protocol == Protocol::Tcp as u8;
-        if let Some((frontend, backends)) = self.ingress_of(flow, host) {
-            // The replies of a backend that has lost its egress no longer come this way.
-            let server = flow.server.ip();
-            if before.transparent.contains(&server) && !self.transparent.contains(&server) {
-                return true;
-            }
-            // An established TCP connection may continue to a backend that is temporarily out of
-            // rotation.
-            let offset = flow.destination.port() - frontend.first;
-            let is_server = |backend: &Backend| {
-                backend.address.ip() == flow.server.ip()
-                    && backend.address.port().checked_add(offset) == Some(flow.server.port())
-            };
-            return !is_tcp && !backends.iter().any(is_server);
-        }
-        // A port that is still published sends only its new connections to the owner.
-        before
-            .ingress_of(flow, host)
-            .is_some_and(|(frontend, _)| !(is_tcp && self.via_owner.contains(frontend)))
-    }
-
-    /// Returns the frontend that a connection was made to, with its backends.
-    fn ingress_of(
-        &self,
-        flow: &Flow,
-        host: &BTreeSet<IpAddr>,
-    ) -> Option<(&Frontend, &Vec<Backend>)> {
-        let mut protocols = Protocol::ALL.into_iter();
-        let protocol = protocols.find(|known| *known as u8 == flow.protocol)?;
-        let port = flow.destination.port();
-        let dialled = flow.destination.ip();
-        let is_private_to_host = dialled.is_loopback() || dialled == DNS_ADDRESS;
-        let is_own = host.contains(&dialled) && !self.closed.contains(&dialled);
-        let address = if is_own && !is_private_to_host {
-            ExternalAddress::Host(IpVersion::of(dialled))
-        } else {
-            ExternalAddress::Vip(dialled)
-        };
-        let limit = Frontend {
-            address,
-            protocol,
-            first: port,
-            last: u16::MAX,
-        };
-        let nearest = self.ingress.range(..=limit).next_back();
-        nearest.filter(|(frontend, _)| {
-            (frontend.address, frontend.protocol) == (address, protocol) && frontend.has_port(port)
-        })
-    }
-
-    /// Returns the egress VIP of a connection, and whether this host owns it.
-    fn egress_of(&self, client: IpAddr, flow: &Flow) -> Option<(&Source, bool)> {
-        let (source, egress) = self
-            .egress
-            .iter()
-            .find(|(_, egress)| egress.clients.contains_key(&client))?;
-        let mut exempt = egress.direct.iter().chain([&egress.range]);
-        let is_external = !exempt.any(|network| network.contains(&flow.destination.ip()));
-        is_external.then_some((source, egress.owner == VipOwner::Here))
-    }
 }
 
 /// Returns the set of those `networks` that have this IP version.
 fn network_set(ip: IpVersion, networks: &BTreeSet<IpNet>) -> Set {
-    let block = |net: &IpNet| Block {
+    let blocks = Vec::from_iter(networks.iter().map(whole));
+    block_set(ip, &blocks)
+}
+
+fn whole(net: &IpNet) -> Block {
+    Block {
         net: *net,
         except: Vec::new(),
-    };
-    let blocks = Vec::from_iter(networks.iter().map(block));
+    }
+}
+
+fn block_set(ip: IpVersion, blocks: &[Block]) -> Set {
     Set::ranges(ip.key(), &ranges(blocks.iter(), ip == IpVersion::V4))
 }

@@ -124,7 +124,6 @@ impl Overview<'_> {
 
     fn vip_context(&self) -> PlanContext<'_> {
         PlanContext {
-            policies: self.policies,
             network: self.network,
             containers: self.containers,
             names: self.names,

@@ -17,6 +17,7 @@
 
 mod advertisements;
 pub mod binding;
+mod clients;
 mod config;
 mod desired;
 pub mod election;
@@ -48,7 +49,7 @@ use advertisements::Advertisements;
 use config::VipConfig;
 pub(crate) use desired::{Plan, PlanContext};
 use election::{Action, Candidate, CandidateState, Elector, Quorum};
-use entries::{EgressUsers, Inquiry, Published};
+use entries::{EgressUsers, HostNetworks, Inquiry, Published};
 use fixed::{FixedOwners, PortInquiries};
 use hosts::RemoteHosts;
 
@@ -130,6 +131,8 @@ pub(crate) struct VipController {
     advertisements: Advertisements,
     fixed: FixedOwners,
     hosts: RemoteHosts,
+    /// What the other routers say of their hosts' networks. Those of 0.3.0 are missing.
+    networks: BTreeMap<PeerName, HostNetworks>,
     /// The host's NICs, as reported by the reconciler; `None` if no VIP needs them.
     nics: Option<Nics>,
     /// The error from writing the VIP rules to the kernel, if any.
@@ -169,6 +172,7 @@ impl VipController {
             fixed: FixedOwners::default(),
             advertisements: Advertisements::default(),
             hosts: RemoteHosts::default(),
+            networks: BTreeMap::new(),
             nics: None,
             failure: None,
             written: BTreeSet::new(),
@@ -211,6 +215,9 @@ impl VipController {
         for peer in peers {
             self.advertisements.read(peer, mesh, &mut self.outdated);
             self.fixed.read(peer, mesh, &mut self.outdated);
+            let record = mesh.record(peer).filter(|_| peer != mesh.name());
+            let networks = record.and_then(|record| record.entries.get(&()).readable());
+            self.outdated.plan |= replace_entry(&mut self.networks, peer, networks);
             self.hosts.peer_changed(peer);
         }
     }
@@ -310,11 +317,6 @@ impl VipController {
         all.into_iter().map(|net| net.addr())
     }
 
-    /// Notes that the policies have changed, or the addresses that they select.
-    pub(crate) fn policies_changed(&mut self) {
-        self.outdated.plan |= self.plan.depends_on_policies;
-    }
-
     /// Whether a container has an egress VIP or an egress host.
     pub(crate) fn has_egress_for(&self, container: &Attachment) -> bool {
         let of_vips = self.config.egress.iter().map(|(name, _)| name);
@@ -382,6 +384,7 @@ impl VipController {
         if is_everything {
             self.publish_requests(containers, mesh, now);
             self.publish_host_egress_users(containers, others, mesh, now);
+            self.publish_networks(containers, others, mesh, now);
             self.publish_fixed(containers, mesh, now);
             self.fixed.read(self.settings.me, mesh, &mut self.outdated);
             elections.extend(self.config.addresses().chain(self.inquired()));
@@ -563,6 +566,7 @@ impl VipController {
         let mut addresses = self.config.addresses().chain(self.inquired());
         addresses.next().is_some()
             || self.is_fixed_owner()
+            || !self.config.published.is_empty()
             || !self.config.host_egress.is_empty()
             || !self.fixed.probes().is_empty()
     }
@@ -595,6 +599,7 @@ impl VipController {
     pub(crate) fn forget_derived_state(&mut self, mesh: &Mesh) {
         self.advertisements = Advertisements::default();
         self.fixed = FixedOwners::default();
+        self.networks.clear();
         self.hosts = RemoteHosts::default();
         self.read_everything(mesh);
     }

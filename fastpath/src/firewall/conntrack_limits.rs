@@ -4,6 +4,9 @@
 //! remote, may use only a fraction of the remaining entries. Of the usual 262,144 entries, that is
 //! 8,192 open connections, and 546 new ones a second.
 //!
+//! A client of a published port counts with its own address. The SNAT addresses and the stand-in
+//! have no limit, because each stands for many clients.
+//!
 //! Only the first packet of a connection can be dropped, so a dropped connection takes no entry.
 //! The rate is limited as well, because `ct count` ignores closed connections, whose entries remain
 //! for two minutes in TIME_WAIT.
@@ -11,13 +14,11 @@
 //! **Why not always apply the limits?** The rules would enable conntrack on hosts that do not need
 //! it, and would throttle a busy proxy although the conntrack table has free entries.
 
-use std::collections::BTreeSet;
-use std::net::IpAddr;
-
 use weft_nftables::{Chain, IpVersion, Limit, Rule, Set, Table, status};
 use weft_problem::DropReason;
 use weft_problem::{Code, Command, Problem, Remedy};
 
+use super::host_rules::HostRules;
 use crate::drops::{Blame, DropExt as _, with_counters};
 use crate::names::BridgeName;
 use crate::pipeline;
@@ -78,7 +79,7 @@ impl ConntrackLimits {
         conntrack_problem(self.entries.into(), message)
     }
 
-    pub(super) fn table(self, bridge: &BridgeName, other_addresses: &BTreeSet<IpAddr>) -> Table {
+    pub(super) fn table(self, bridge: &BridgeName, rules: &HostRules) -> Table {
         let first_packet =
             || Rule::new("new connection from a container").ct_status_not(status::CONFIRMED);
         let limit = Limit::per_second(self.per_second(), self.open());
@@ -88,6 +89,7 @@ impl ConntrackLimits {
         let mut per_source = Vec::new();
         for (ip, digit) in [(IpVersion::V4, 4), (IpVersion::V6, 6)] {
             let others = format!("others{digit}");
+            let shared = format!("shared{digit}");
             let rate = format!("rate{digit}");
             let open = format!("open{digit}");
             prerouting.push(
@@ -97,6 +99,10 @@ impl ConntrackLimits {
                     .goto(PER_SOURCE),
             );
             per_source.extend([
+                Rule::new("stands for many clients")
+                    .nfproto(ip)
+                    .ip_saddr_in(ip, &shared)
+                    .return_(),
                 Rule::new(DropReason::ConnectionRateLimit)
                     .nfproto(ip)
                     .rate_over(&rate, ip.source(), limit)
@@ -106,7 +112,11 @@ impl ConntrackLimits {
                     .ct_count_over(&open, ip.source(), self.open())
                     .drop_counted(Blame::Source),
             ]);
-            table.add_set(others, Set::addresses(ip, other_addresses));
+            table.add_set(others, Set::addresses(ip, &rules.other_addresses));
+            table.add_set(
+                shared,
+                Set::addresses(ip, &rules.vips.return_path.shared_sources),
+            );
             table.add_set(rate, Set::dynamic(ip.key(), TIME_WAIT.into(), ADDRESSES));
             table.add_set(open, Set::counting(ip.key(), ADDRESSES));
         }

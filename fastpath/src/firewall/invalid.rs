@@ -83,6 +83,17 @@ fn rules(host: &HostRules, routed: &[IpNet], bridge: &BridgeName) -> Vec<Rule> {
     for subnet in routed {
         rules.push(Rule::new("to a routed subnet").inet_daddr(*subnet).accept());
     }
+    // A backend's invalid reply has no conntrack mark, and so takes the host's default route.
+    let vips = &host.vips;
+    for range in vips.ranges.iter().filter(|_| vips.has_remote_clients()) {
+        rules.push(
+            untranslated()
+                .iifgroup_not(GROUP)
+                .iifkind_bridge()
+                .inet_saddr(*range)
+                .drop_counted(Blame::Source),
+        );
+    }
     let masquerades = host.masquerade.iter().chain(&host.masquerade6);
     for masquerade in masquerades.filter(|masquerade| masquerade.outward) {
         for range in masquerade.ranges() {

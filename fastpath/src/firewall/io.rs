@@ -23,7 +23,7 @@ use super::boundary;
 use super::conntrack_limits::ConntrackLimits;
 use super::host_rules::{HostRules, Masquerade};
 use super::latch::{self, Latch};
-use super::parts::{self, Observed, Part, Ruleset, permit_parts};
+use super::parts::{self, Observed, Part, Ruleset, guard_part, permit_parts};
 use crate::drops::{Dropped, io::Reading};
 use crate::error::Error;
 use crate::io::release::{Release, release};
@@ -96,6 +96,7 @@ impl Firewall {
             routing: Arc::new(HostRouting {
                 opened: forwarding::tagged(),
                 ephemeral_ports: ephemeral_ports(),
+                resolvers: resolvers(),
                 ..HostRouting::default()
             }),
             conntrack: ConntrackCleaner::open(),
@@ -126,12 +127,16 @@ impl Firewall {
         has_changed
     }
 
-    /// Reads the host's range of ephemeral ports again. Returns whether it has changed.
-    pub fn update_ephemeral_ports(&mut self) -> bool {
+    /// Reads the host's ephemeral ports and resolvers again. Returns whether they have changed.
+    pub fn update_host_settings(&mut self) -> bool {
         let ports = ephemeral_ports();
-        let has_changed = self.routing.ephemeral_ports != ports;
+        let resolvers = resolvers();
+        let known = &self.routing;
+        let has_changed = known.ephemeral_ports != ports || known.resolvers != resolvers;
         if has_changed {
-            Arc::make_mut(&mut self.routing).ephemeral_ports = ports;
+            let routing = Arc::make_mut(&mut self.routing);
+            routing.ephemeral_ports = ports;
+            routing.resolvers = resolvers;
         }
         has_changed
     }
@@ -247,6 +252,10 @@ impl Firewall {
         let is_new = |stage| created.contains(&stage) && self.calls(stage);
         let has_new_policies = was_untracked && is_new(pipeline::POLICY_FORWARD);
         let has_new_routes = is_new(pipeline::ROUTE_MARK) || is_new(pipeline::NOT_A_ROUTER);
+        let has_new_vips = is_new(pipeline::VIPS_IN) || is_new(pipeline::EGRESS_MARK);
+        if has_new_vips {
+            self.conntrack.vip_rules_created();
+        }
         if has_new_policies {
             self.conntrack.policies_began_tracking();
         }
@@ -276,9 +285,9 @@ impl Firewall {
     /// Permits are revoked, but not granted.
     ///
     /// If the kernel rejects the transaction, the parts are written one by one. A rejected part
-    /// keeps its last rules. Without any, what it would forbid stays closed: the containers that
-    /// need policies lose their permits, and the latch waits for the source filter and the rules
-    /// for ports.
+    /// keeps its last rules, and what those lack stays closed: the containers whose policies differ
+    /// lose their permits, those whose egress differs their external traffic, and the latch waits
+    /// for the source filter and the rules for ports.
     pub fn write(&mut self, ruleset: Ruleset<'_>) -> BTreeMap<Component, Vec<Error>> {
         let Ruleset {
             bridge,
@@ -320,10 +329,14 @@ impl Firewall {
         // The two lists differ only in their permits.
         let strict = ruleset.parts(Grant::OnlyUnrestricted);
         for (usual, strict) in ruleset.parts(Grant::Nothing).into_iter().zip(strict) {
-            let part = if has_earlier_policies { usual } else { strict };
+            let mut part = if has_earlier_policies { usual } else { strict };
+            if part.stage == pipeline::EGRESS_GUARD {
+                part = guard_part(ruleset.bridge, &ruleset.rules.vips);
+            }
             let (component, table) = (part.component, part.stage.table);
             // A VIP must not forward to a new backend whose policies are missing.
-            if lacks_policies && component == Component::VipRules {
+            let ingress = [pipeline::VIPS_IN, pipeline::SLEEVE_VIPS_IN];
+            if lacks_policies && ingress.contains(&part.stage) {
                 continue;
             }
             let parts = [part];
@@ -355,6 +368,22 @@ impl Firewall {
             let error = self.converge(&accepted).err();
             errors.entry(Component::Latch).or_default().extend(error);
         }
+        if lacks_policies && has_earlier_policies {
+            // The rejection is reported already, and leads to another write.
+            let _ = self.revoke_outdated(ruleset);
+        }
+    }
+
+    /// Closes the containers for which the kernel has other policies or networks than it should.
+    fn revoke_outdated(&mut self, ruleset: Ruleset<'_>) -> Result<(), Error> {
+        let packets = self.found(pipeline::POLICY_FORWARD)?.unwrap_or_default();
+        let frames = self.found(pipeline::POLICY_FRAMES)?.unwrap_or_default();
+        let containers = &ruleset.rules.nat.containers;
+        let rest = ruleset
+            .enforcement
+            .without_outdated(containers, &packets, &frames);
+        let parts = permit_parts(ruleset.bridge, &rest, Grant::Nothing);
+        self.converge(&parts).map(drop)
     }
 
     /// Whether the last [`Self::write`] was for another latch.
@@ -609,4 +638,15 @@ fn ephemeral_ports() -> EphemeralPorts {
     let text = settings::read::<String>("net/ipv4/ip_local_port_range");
     text.and_then(|text| EphemeralPorts::parse(&text))
         .unwrap_or_default()
+}
+
+/// Returns the host's resolvers. Behind the stub of systemd-resolved, Docker uses the second file.
+fn resolvers() -> BTreeSet<IpAddr> {
+    let files = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"];
+    let texts = files.map(|file| std::fs::read_to_string(file).unwrap_or_default());
+    let lines = texts.iter().flat_map(|text| text.lines());
+    let values = lines.filter_map(|line| line.strip_prefix("nameserver"));
+    values
+        .filter_map(|value| value.split_whitespace().next()?.parse().ok())
+        .collect()
 }

@@ -7,6 +7,9 @@
 //! The bridge itself always has the filters, because rules always restrict what passes between the
 //! overlay and the host. Its ports have them only if a rule restricts what containers receive.
 //!
+//! Another program's bridge, such as Docker's, has a filter only for the *confined* sources: the
+//! containers that an egress or a policy restricts, and backends. All others there go on working.
+//!
 //! **A flush is not atomic.** The kernel first empties all maps at once, which lifts the policies.
 //! It then unhooks the chains one by one, the oldest table first. So the marks are set through
 //! maps (`marking.rs`), and a chain whose map is empty drops.
@@ -35,17 +38,18 @@
 pub(super) mod new_ports;
 pub(super) mod programs;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
-use weft_nftables::ether_type::{ARP, IPV6};
+use weft_nftables::ether_type::{ARP, IPV4, IPV6};
 use weft_nftables::field::{ETHER_DADDR, IIFNAME, META_MARK, META_PRIORITY, OIFNAME};
 use weft_nftables::protocol::ICMPV6;
-use weft_nftables::{Chain, Rule, Set, Table};
+use weft_nftables::{Chain, IpVersion, Rule, Set, Table};
 
 use super::host_rules::HostRules;
 use crate::MacAddr;
 use crate::marking::{FLUSHED, add_gated, through};
-use crate::names::{BridgeName, GROUP};
+use crate::names::{BridgeName, GATEWAY_BRIDGE, GROUP};
 use crate::pipeline::{self, MARK_ARRIVED, MARK_JUDGED, OwnTable, PRIORITY_ARRIVED};
 use crate::policy::Enforcement;
 use crate::ruleset;
@@ -56,6 +60,7 @@ const UNMARK: &str = "unmark";
 const UPWARD: &str = "upward";
 const CONFIRM: &str = "confirm";
 const OTHERS: &str = "others";
+const CONFINED: &str = "confined";
 
 /// What the latch covers besides the bridge itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -72,6 +77,8 @@ pub struct Latch {
     pub(super) others: BTreeSet<String>,
     /// The ports of the containers that an egress policy selects.
     pub(super) senders: BTreeSet<String>,
+    /// The confined sources on each other bridge.
+    pub(super) confined: BTreeMap<String, BTreeSet<IpAddr>>,
 }
 
 impl Latch {
@@ -86,13 +93,26 @@ impl Latch {
         // In an encrypted cluster, only the source filter keeps VXLAN within the trusted subnets.
         let has_plaintext = rules.vxlan_interfaces.is_some() && !rules.leaks.ranges.is_empty();
         let others = rules.gateway_checks.keys().filter(|_| has_policies);
+        let senders = enforcement.senders();
+        let mut confined = rules.vips.confined.clone();
+        let subnets = &rules.gateway_bridge.subnets;
+        for check in senders
+            .iter()
+            .filter_map(|port| rules.gateway_checks.get(port))
+        {
+            let own = check.addresses.iter();
+            let aliases = own.filter(|own| subnets.iter().any(|net| net.contains(*own)));
+            let of_gateway = confined.entry(GATEWAY_BRIDGE.to_owned()).or_default();
+            of_gateway.extend(aliases);
+        }
         Self {
+            confined,
             mac,
             netfilter,
             covers_ports: has_policies || has_plaintext,
             completes_checksums: has_policies,
             others: others.cloned().collect(),
-            senders: enforcement.senders(),
+            senders,
         }
     }
 
@@ -113,7 +133,10 @@ impl Latch {
         add_gated(&mut table, LEAVE, vec![leave]);
         // No write of only some parts has these two stages.
         let first_stage = if own == pipeline::FRAMES {
-            self.add_frame_rules(&mut table, bridge);
+            // The filters of the previous run stay with the policies that this one inherits.
+            let inherited = ruleset::part(found.filter(|_| inherits), pipeline::LATCH_ARRIVAL);
+            let confined = self.add_confined(&mut table, inherited.as_ref());
+            self.add_frame_rules(&mut table, bridge, confined);
             pipeline::PORTS_IN
         } else {
             self.add_packet_rules(&mut table, bridge);
@@ -123,7 +146,26 @@ impl Latch {
         (has_rules || is_in(found)).then_some(table)
     }
 
-    fn add_frame_rules(&self, table: &mut Table, bridge: &BridgeName) {
+    /// Adds the sets of the confined sources. Returns the rules that mark their frames.
+    fn add_confined(&self, table: &mut Table, inherited: Option<&Table>) -> Vec<Rule> {
+        let mut rules = Vec::new();
+        for (ip, ether_type) in [(IpVersion::V4, IPV4), (IpVersion::V6, IPV6)] {
+            let name = ip.name(CONFINED);
+            let mut set = Set::addresses(ip, self.confined.values().flatten());
+            if let Some(kept) = inherited.and_then(|part| part.sets.get(&name)) {
+                set.elements = set.elements.iter().chain(kept.elements.iter()).collect();
+            }
+            if !set.elements.is_empty() {
+                let rule = Rule::new("confined, on another bridge").iifgroup_not(GROUP);
+                let rule = rule.ether_type(ether_type).ip_saddr_in(ip, &name);
+                rules.push(rule.jump(UPWARD));
+                table.add_set(name, set);
+            }
+        }
+        rules
+    }
+
+    fn add_frame_rules(&self, table: &mut Table, bridge: &BridgeName, confined: Vec<Rule>) {
         let prefixes = [bridge.host_veths().into_bytes(), bridge.uplinks()];
         let input = prefixes.iter().map(|prefix| {
             let rule = Rule::new("to this host").starts_with(IIFNAME, prefix);
@@ -138,7 +180,9 @@ impl Latch {
                 .meta_protocol(IPV6)
                 .l4proto(ICMPV6),
         ];
-        let input = input.chain(foreign.map(|rule| through(rule, ARRIVE)));
+        let input = input
+            .chain(confined)
+            .chain(foreign.map(|rule| through(rule, ARRIVE)));
         pipeline::LATCH_ARRIVAL.add_to(table, input.collect());
         if self.netfilter.contains(&true) {
             // The packet type is the cheaper comparison, and ends the rule for most frames.
@@ -177,7 +221,7 @@ impl Latch {
             let rule = Rule::new("from the bridge").iifgroup(GROUP);
             confirm.push(rule.iifname(bridge.as_str()).jump(CONFIRM));
         }
-        if self.covers_ports {
+        if self.covers_ports || !self.confined.is_empty() {
             pipeline::LATCH_INPUT.add_to(table, confirm.clone());
         }
 

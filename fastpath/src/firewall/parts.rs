@@ -22,7 +22,7 @@ use crate::problem::Component;
 use crate::subnets::forwarding;
 use crate::subnets::routing::HostRouting;
 use crate::subnets::rules::SubnetRules;
-use crate::vip::{DesiredVips, egress, ingress};
+use crate::vip::{DesiredVips, egress, guard, ingress, return_path};
 use crate::{marking, ruleset};
 
 /// The desired rules of one bridge.
@@ -185,7 +185,7 @@ impl<'a> Ruleset<'a> {
             part(
                 Component::ConntrackLimits,
                 pipeline::CONNTRACK_LIMITS,
-                move |on| Some(on.conntrack_limits?.table(bridge, &rules.other_addresses)),
+                move |on| Some(on.conntrack_limits?.table(bridge, rules)),
             ),
         ]
     }
@@ -237,18 +237,39 @@ pub fn permit_parts<'a>(
 }
 
 /// Returns the parts that have the backends and the egress clients of VIPs.
-pub fn vip_parts<'a>(bridge: &'a BridgeName, vips: &'a DesiredVips) -> [Part<'a>; 3] {
-    [
+pub fn vip_parts<'a>(bridge: &'a BridgeName, vips: &'a DesiredVips) -> Vec<Part<'a>> {
+    let mut parts = vec![
         part(Component::VipRules, pipeline::VIPS_IN, |_| {
             (!vips.translated().is_empty()).then(|| ingress::persistent(vips, bridge))
         }),
         part(Component::VipRules, pipeline::SLEEVE_VIPS_IN, |_| {
             ingress::with_router(vips)
         }),
-        part(Component::VipRules, pipeline::EGRESS_MARK, |_| {
-            (!vips.egress.is_empty()).then(|| egress::table(vips, bridge))
+        part(Component::VipRules, pipeline::EGRESS_MARK, |on| {
+            (!vips.egress.is_empty()).then(|| {
+                let found = ruleset::part(on.found, pipeline::EGRESS_MARK);
+                egress::table(vips, bridge, &on.host.resolvers, found.as_ref())
+            })
         }),
-    ]
+        part(Component::VipRules, pipeline::EGRESS_GUARD, |_| {
+            guard::idle(vips)
+        }),
+    ];
+    if !vips.inherits_return_path() {
+        parts.push(part(Component::VipRules, pipeline::RETURN_MARK, |_| {
+            return_path::table(vips, bridge)
+        }));
+    }
+    parts
+}
+
+/// Returns the guard for whichever egress rules the kernel has. It replaces that of [`vip_parts`]
+/// when the parts are written one by one.
+pub(super) fn guard_part<'a>(bridge: &'a BridgeName, vips: &'a DesiredVips) -> Part<'a> {
+    part(Component::VipRules, pipeline::EGRESS_GUARD, |on| {
+        let found = ruleset::part(on.found, pipeline::EGRESS_MARK);
+        guard::table(vips, bridge, found.as_ref())
+    })
 }
 
 /// Returns the parts that depend on the [`HostRouting`]: the forwarding filter, and the subnet

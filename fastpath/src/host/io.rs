@@ -24,7 +24,7 @@ use weft_problem::Problem;
 
 use super::capacity::{self, NeighbourTable};
 use super::routes::Overlap;
-use super::settings::{MARK_IS_VALID, Nics, Setting, needed};
+use super::settings::{LOOSE, MARK_IS_VALID, Nics, Setting, needed};
 use super::{Needs, guards, routes as check};
 use crate::error::Error;
 use crate::firewall::leaks::LeakFilter;
@@ -191,6 +191,10 @@ impl Prerequisites {
             if settings::read(&path) == Some(MARK_IS_VALID) {
                 settings::write(&self.kernel, &path, 0).await?;
             }
+            let path = format!("net/ipv4/conf/{nic}/rp_filter");
+            if settings::read(&path) == Some(LOOSE) {
+                settings::write(&self.kernel, &path, 1).await?;
+            }
         }
         self.ranges.converge(&self.kernel, []).await
     }
@@ -347,6 +351,10 @@ impl Prerequisites {
             let strict = nics.filter(|nic| settings::has_strict_rp_filter(nic));
             self.nics.strict.extend(strict.cloned());
         }
+
+        let bridges = needs.asymmetric.iter();
+        let strict = bridges.filter(|bridge| settings::has_strict_rp_filter(bridge));
+        self.nics.strict_bridges = strict.cloned().collect();
 
         let mut problems = Vec::new();
         for setting in needed(needs, &self.nics) {

@@ -11,6 +11,9 @@ use crate::subnets::forwarding::Forwarding;
 /// The kernel takes every `src_valid_mark` but 0 as "on". This value, Weft's port number, shows
 /// that Weft has set it, so that a teardown leaves an administrator's 1 alone.
 pub(super) const MARK_IS_VALID: i32 = 6783;
+/// The same for a loose `rp_filter`, which is every value above 1. The kernel uses the larger of an
+/// interface's value and that of `all`.
+pub(super) const LOOSE: i32 = 6783;
 
 /// An integer sysctl and its acceptable values.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -96,6 +99,8 @@ pub(crate) struct Nics {
     pub(crate) is_router6: bool,
     /// The interfaces whose strict `rp_filter` would refuse packets from a remote subnet.
     pub(crate) strict: BTreeSet<String>,
+    /// Those of [`Needs::asymmetric`] that have a strict `rp_filter`.
+    pub(crate) strict_bridges: BTreeSet<String>,
     /// The interfaces on which Weft has enabled forwarding, and which its filter
     /// (`subnets/forwarding.rs`) keeps from routing other traffic.
     pub(crate) filtered: BTreeSet<Forwarding>,
@@ -130,10 +135,14 @@ pub(crate) fn needed(needs: &Needs, nics: &Nics) -> Vec<Setting> {
                     in their network";
         settings.push(rp_filter(harm));
     }
-    if needs.has_egress {
-        let harm = "packets from other hosts' routed subnets are dropped, and Docker containers \
-                    get no replies while another host owns their `weft egress` VIP";
+    if needs.has_egress && (needs.has_routes || !nics.has_default_route) {
+        let harm = "packets that other hosts forward from external networks are dropped";
         settings.push(rp_filter(harm));
+    }
+    for bridge in &nics.strict_bridges {
+        let harm = "rp_filter drops the replies of backends, and those to an egress's containers";
+        let path = ipv4(bridge, "rp_filter");
+        settings.push(Setting::managed(path, &[LOOSE], harm));
     }
     for nic in &nics.strict {
         let harm =
@@ -209,6 +218,9 @@ fn forwarding(needs: &Needs, nics: &Nics) -> Vec<Setting> {
                 ..of_nic(nic, false, harm)
             });
         }
+    } else if needs.has_backends {
+        let harm = "IP forwarding is off, so backends cannot answer the clients of other hosts";
+        settings.push(Setting::managed(ipv4(bridge, "forwarding"), &[1], harm));
     } else if nics.filtered.iter().any(|nic| !nic.is_ipv6) {
         // The NICs still forward from an earlier configuration, so the bridge must not.
         let harm = "containers can send to external networks, although this host is not exposed";

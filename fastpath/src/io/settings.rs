@@ -13,6 +13,7 @@ use crate::error::Error;
 const INET_CONF: u16 = 1;
 /// The numbers of `IPV4_DEVCONF_*`.
 const FORWARDING: u16 = 1;
+const RP_FILTER: u16 = 8;
 const TAG: u16 = 12;
 const ARP_IGNORE: u16 = 19;
 const SRC_VMARK: u16 = 24;
@@ -53,7 +54,7 @@ pub(crate) fn interfaces() -> impl Iterator<Item = String> {
 }
 
 /// Writes a sysctl through `/proc/sys`. If that fails, as it does in a pod, where it is read-only,
-/// the four per-interface IPv4 sysctls numbered above are written over netlink instead.
+/// the per-interface IPv4 sysctls numbered above are written over netlink instead.
 pub(crate) async fn write(kernel: &Kernel, path: &str, value: i32) -> Result<(), Error> {
     let Err(error) = std::fs::write(format!("/proc/sys/{path}"), value.to_string()) else {
         return Ok(());
@@ -61,6 +62,7 @@ pub(crate) async fn write(kernel: &Kernel, path: &str, value: i32) -> Result<(),
     let per_interface = path.strip_prefix("net/ipv4/conf/");
     let (interface, number) = match per_interface.and_then(|rest| rest.split_once('/')) {
         Some((interface, "forwarding")) => (interface, FORWARDING),
+        Some((interface, "rp_filter")) => (interface, RP_FILTER),
         Some((interface, "tag")) => (interface, TAG),
         Some((interface, "arp_ignore")) => (interface, ARP_IGNORE),
         Some((interface, "src_valid_mark")) => (interface, SRC_VMARK),

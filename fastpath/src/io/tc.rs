@@ -57,25 +57,25 @@ impl Hook {
 
 /// What a filter runs.
 #[derive(Clone, Copy)]
-pub(crate) enum Program {
-    Classic(&'static [libc::sock_filter]),
+pub(crate) enum Program<'a> {
+    Classic(&'a [libc::sock_filter]),
     /// An eBPF program that the kernel has loaded.
     Extended(BorrowedFd<'static>),
 }
 
 /// A filter. Its hook, priority and handle identify it on an interface.
 #[derive(Clone, Copy)]
-pub(crate) struct Filter {
+pub(crate) struct Filter<'a> {
     pub(crate) hook: Hook,
     pub(crate) priority: u16,
     pub(crate) handle: u32,
-    pub(crate) program: Program,
+    pub(crate) program: Program<'a>,
     /// The index of the interface to which matching frames go. Without one, the program returns
     /// the verdict.
     pub(crate) redirect: Option<u32>,
 }
 
-impl Filter {
+impl Filter<'_> {
     /// Whether it only stands for its place.
     pub(crate) fn is_empty(&self) -> bool {
         matches!(self.program, Program::Classic([]))
@@ -91,8 +91,8 @@ pub(crate) struct Listed {
     program: Option<DefaultNla>,
 }
 
-impl From<Filter> for Listed {
-    fn from(filter: Filter) -> Self {
+impl From<Filter<'_>> for Listed {
+    fn from(filter: Filter<'_>) -> Self {
         Self {
             hook: filter.hook,
             handle: filter.handle,
@@ -171,7 +171,7 @@ impl Device<'_> {
     }
 
     /// Adds a filter, or replaces it in one step.
-    pub(crate) async fn write(&self, filter: Filter) -> Result<(), Error> {
+    pub(crate) async fn write(&self, filter: Filter<'_>) -> Result<(), Error> {
         let mut message = self.filter_message(filter);
         let options = options(filter).into_iter().map(TcOption::Bpf).collect();
         message.attributes.push(TcAttribute::Options(options));
@@ -180,7 +180,7 @@ impl Device<'_> {
     }
 
     /// Removes a filter, if it is there.
-    pub(crate) async fn remove(&self, filter: Filter) -> Result<(), Error> {
+    pub(crate) async fn remove(&self, filter: Filter<'_>) -> Result<(), Error> {
         let request = RouteNetlinkMessage::DelFilter(self.filter_message(filter));
         match self.send("remove a tc filter from", request, 0).await {
             // `EINVAL` stands for a missing qdisc or chain, or for a filter of another kind, and
@@ -247,7 +247,7 @@ impl Device<'_> {
         message
     }
 
-    fn filter_message(&self, filter: Filter) -> TcMessage {
+    fn filter_message(&self, filter: Filter<'_>) -> TcMessage {
         let mut message = self.message(filter.hook.parent(), filter.handle.into());
         message.header.info = u32::from(filter.priority) << 16 | u32::from(ALL_PROTOCOLS.to_be());
         message.attributes.push(kind(TcFilterBpf::KIND));
@@ -277,7 +277,7 @@ fn kind(name: &str) -> TcAttribute {
     TcAttribute::Kind(name.to_owned())
 }
 
-fn options(filter: Filter) -> Vec<TcFilterBpfOption> {
+fn options(filter: Filter<'_>) -> Vec<TcFilterBpfOption> {
     let raw = |kind, value| TcFilterBpfOption::Other(DefaultNla::new(kind, value));
     let verdict = match filter.redirect {
         Some(index) => raw(TCA_BPF_ACT, redirection(index)),

@@ -35,7 +35,7 @@ use crate::drops::{Blame, DropExt as _, with_counters};
 use crate::names::BridgeName;
 use crate::pipeline;
 
-const PORTS: &str = "ports";
+pub(super) const PORTS: &str = "ports";
 pub(super) const SENDERS: &str = "senders";
 const OTHERS: &str = "others";
 /// The sets of the addresses at which each port receives, and from which it may send.

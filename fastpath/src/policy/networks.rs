@@ -27,6 +27,7 @@ use super::frames::{self, is_neither_ip_nor_arp};
 use super::{End, PacketKind, denied};
 use crate::drops::{Blame, DropExt as _};
 use crate::names::BridgeName;
+use crate::pipeline::BY_ENTRANCE;
 
 /// The chain of the `bridge` table.
 pub(super) const FRAMES: &str = "networks";
@@ -247,11 +248,15 @@ fn add_chains(table: &mut Table, reaches: &[&Reach], direction: Direction, kind:
         Direction::Egress => OVERLAY,
     };
     let foreign = kind.name(&format!("foreign-{}", direction.as_str()));
-    let rules = [
-        published(),
+    let mut rules = vec![published()];
+    if direction == Direction::Ingress {
+        let forwarded = rule("published by another host").ct_label(BY_ENTRANCE);
+        rules.push(forwarded.return_());
+    }
+    rules.extend([
         rule("a host").in_set(other, &ip.name(HOSTS)).return_(),
         deny(denial().in_set(other, &ip.name(outsiders))),
-    ];
+    ]);
     table.add_chain(&foreign, Chain::regular(rules));
 
     let internal = kind.name(&format!("internal-{}", direction.as_str()));

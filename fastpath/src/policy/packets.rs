@@ -17,7 +17,7 @@ use crate::names::BridgeName;
 use crate::pipeline;
 
 /// The set of (source, destination) pairs that belong to the same isolated container.
-const ITSELF: &str = "itself";
+pub(super) const ITSELF: &str = "itself";
 
 /// Builds the `inet` table by adding the stages, maps and sets to `table`, which holds the
 /// per-container chains.

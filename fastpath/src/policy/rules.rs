@@ -13,7 +13,7 @@ use crate::{pipeline, ruleset};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Rules {
     /// All copies that have the same skeleton share this.
-    chains: Arc<BTreeMap<String, Chain>>,
+    pub(super) chains: Arc<BTreeMap<String, Chain>>,
     pub(super) sets: BTreeMap<String, Set>,
     /// What the `inet` table needs to cache its verdicts.
     cache: Option<(Marks, BridgeName)>,

@@ -28,6 +28,8 @@ pub(crate) struct RouteSet {
     bridge: BridgeName,
     owner: Owner,
     desired: Tracked<Routing>,
+    /// Whether the owner's other objects stay, because it does not know all that it needs yet.
+    pub(crate) keeps_obsolete: bool,
 }
 
 impl RouteSet {
@@ -36,6 +38,7 @@ impl RouteSet {
             bridge: bridge.clone(),
             owner,
             desired: Tracked::from_iter([]),
+            keeps_obsolete: false,
         }
     }
 
@@ -72,7 +75,9 @@ impl RouteSet {
                     add_rule(kernel, &rule).await?;
                     remove(kernel, &Routing::Rule(rule)).await?;
                 }
-                Step::Remove(object) if routes.is_ok() => remove(kernel, &object).await?,
+                Step::Remove(object) if routes.is_ok() && !self.keeps_obsolete => {
+                    remove(kernel, &object).await?
+                }
                 Step::Remove(_) => {}
             }
         }

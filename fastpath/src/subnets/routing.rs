@@ -2,6 +2,7 @@
 //! rule.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use ipnet::IpNet;
 
@@ -31,6 +32,8 @@ pub struct HostRouting {
     pub(crate) opened: BTreeSet<Forwarding>,
     /// The ports from which the host's own programs connect.
     pub(crate) ephemeral_ports: EphemeralPorts,
+    /// The resolvers to which the host, and Docker for its containers, send DNS queries.
+    pub(crate) resolvers: BTreeSet<IpAddr>,
 }
 
 /// A unicast route of the host.

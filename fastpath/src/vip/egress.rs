@@ -17,17 +17,18 @@
 //! One rule clears the mark after routing, so that the encapsulating VXLAN packet is not routed by
 //! it. One drops ICMP redirects, which would make a container keep using a failed owner.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use weft_nftables::{Element, IpVersion, Rule, RuleBuilder, Set, Table, octets, status};
 
 use super::ingress::name_for;
-use super::{DesiredVips, Egress, Source, VipOwner, network_set, through_host};
+use super::{DesiredVips, Egress, Source, VipOwner, through_host};
 use crate::marking;
 use crate::names::{BridgeName, GROUP, stable_hash};
 use crate::pipeline::{self, MarkExt as _, marks_of};
 
-const BRIDGES: &str = "bridges";
+pub(super) const BRIDGES: &str = "bridges";
 /// The bits of a packet mark that identify the egress VIP. They exclude 0x4000 and 0x8000, which
 /// kube-proxy uses.
 const NUMBER: u32 = 0x3fff;
@@ -46,17 +47,50 @@ pub(crate) fn marked<'a>(
             Source::Host(IpVersion::V4, host) => [[0; 4].as_slice(), host.as_bytes()].concat(),
             Source::Host(IpVersion::V6, host) => [[0; 16].as_slice(), host.as_bytes()].concat(),
         };
-        let first = u32::from(stable_hash(&name));
-        let mut marks = (first..=first + NUMBER).map(|number| marks_of(bridge) | number & NUMBER);
-        if let Some(mark) = marks.find(|mark| !marked.contains_key(mark)) {
+        if let Some(mark) = marks_for(&name, bridge).find(|mark| !marked.contains_key(mark)) {
             marked.insert(mark, (source, egress));
         }
     }
     marked
 }
 
-/// Builds the part for these VIPs.
-pub(crate) fn table(vips: &DesiredVips, bridge: &BridgeName) -> Table {
+/// Returns all marks, beginning with a hash of `name`.
+pub(super) fn marks_for(name: &[u8], bridge: &BridgeName) -> impl Iterator<Item = u32> + use<> {
+    let first = u32::from(stable_hash(name));
+    let prefix = marks_of(bridge);
+    (first..=first + NUMBER).map(move |number| prefix | number & NUMBER)
+}
+
+/// Returns the name of the set that has the containers of an egress.
+pub(super) fn client_set(mark: u32, source: &Source) -> String {
+    match source {
+        Source::Vip(vip) => name_for("as", *vip),
+        Source::Host(..) => format!("through-{mark:x}"),
+    }
+}
+
+/// Whether a name is from [`client_set`].
+pub(super) fn is_client_set(name: &str) -> bool {
+    name.starts_with("as-") || name.starts_with("through-")
+}
+
+/// Starts a rule for the external traffic of the containers in the set `clients`.
+pub(super) fn to_external(egress: &Egress, clients: &str) -> RuleBuilder {
+    let ip = IpVersion::of(egress.range.addr());
+    Rule::new("to an external network")
+        .nfproto(ip)
+        .ip_saddr_in(ip, clients)
+        .ip_daddr_not(egress.range)
+}
+
+/// Builds the part for these VIPs. `resolvers` are the host's, and `found` is the part in the
+/// kernel.
+pub(crate) fn table(
+    vips: &DesiredVips,
+    bridge: &BridgeName,
+    resolvers: &BTreeSet<IpAddr>,
+    found: Option<&Table>,
+) -> Table {
     let mut table = Table::default();
     let mut replies = Vec::new();
     let mut outward = Vec::new();
@@ -64,27 +98,21 @@ pub(crate) fn table(vips: &DesiredVips, bridge: &BridgeName) -> Table {
     let mut unmark = Vec::new();
     for (mark, (source, egress)) in marked(vips, bridge) {
         let ip = source.version();
-        let set = match source {
-            Source::Vip(vip) => name_for("as", *vip),
-            Source::Host(..) => format!("through-{mark:x}"),
-        };
-        if matches!(source, Source::Host(..)) {
-            if egress.owner == VipOwner::Here {
+        let set = client_set(mark, source);
+        let is_host = matches!(source, Source::Host(..));
+        if is_host && egress.owner != VipOwner::Here {
+            let own = (mark, egress);
+            outward.extend(through_host::outward(
+                &mut table, own, &set, resolvers, found,
+            ));
+            replies.push(through_host::earlier_replies(mark, ip, &set));
+            unmark.push(through_host::astray(mark));
+        } else {
+            outward.push(to_external(egress, &set).mark_set(mark).build());
+            if is_host {
                 unmark.extend(through_host::refusals(&mut table, mark, ip));
-            } else {
-                replies.extend(through_host::replies(mark, egress, &set));
             }
         }
-        let mut external = Rule::new("to an external network")
-            .nfproto(ip)
-            .ip_saddr_in(ip, &set)
-            .ip_daddr_not(egress.range);
-        if !egress.direct.is_empty() {
-            let direct = format!("direct-{mark:x}");
-            external = external.ip_daddr_not_in(ip, &direct);
-            table.add_set(direct, network_set(ip, &egress.direct));
-        }
-        outward.push(external.mark_set(mark).build());
         postrouting.extend(translations(mark, source, egress));
         let clients = egress.clients.keys().copied().map(Element::Address);
         table.add_set(set, Set::new(ip.key(), clients.collect()));
@@ -119,7 +147,7 @@ pub(crate) fn icmp_redirect(ip: IpVersion) -> RuleBuilder {
 }
 
 /// Returns the rules that exempt packets from VIP egress, but for the marks that `replies` set.
-fn not_outward(replies: Vec<Rule>) -> Vec<Rule> {
+pub(super) fn not_outward(replies: Vec<Rule>) -> Vec<Rule> {
     let mut rules = vec![
         // Any machine in the LAN can send with a container's address.
         Rule::new("not from a container")

@@ -2,10 +2,17 @@
 //!
 //! A VIP's *owner* is the host that currently has it on its NIC.
 //!
-//! A client keeps its source address only if the backend's replies return through this host anyway,
-//! as do those of a remote backend that has this host as its egress (`vip/through_host.rs`).
-//! Otherwise the connection gets a label and is translated. Other hosts exempt the SNAT address
-//! from their backends' policies, because this host has evaluated those for the real client.
+//! An external client keeps its source address, and the backend's host sends the replies back here
+//! (`vip/return_path.rs`). Only what could not return that way is translated:
+//!
+//! | Client | Why | Its source |
+//! |---|---|---|
+//! | a container | it would get the reply over the bridge | the SNAT address, or the bridge's |
+//! | an address of a backend's host | the reply would end there | the [`stand_in`] |
+//! | any, for a backend on 0.3.0 | that host has no return path | the SNAT address |
+//!
+//! Other hosts exempt the SNAT address and the stand-in from their backends' policies, because this
+//! host has evaluated those for the real client.
 //!
 //! `br_netfilter` bridges a packet after DNAT, and the bridge passes nothing from one uplink to
 //! another. So a connection that another host has routed here goes over the LAN to the owner, or on
@@ -26,11 +33,15 @@ use weft_nftables::{Chain, IpVersion, NatMap, Rule, RuleBuilder, Set, Table, Tra
 use weft_policy::DNS_ADDRESS;
 use weft_problem::DropReason;
 
-use super::{Backend, DesiredVips, ExternalAddress, Frontend, dispatch, network_set};
+use super::{
+    Backend, DesiredVips, ExternalAddress, Frontend, dispatch, network_set, senders, stand_in,
+};
 use crate::MacAddr;
 use crate::names::{BridgeName, GROUP};
 use crate::nat::{LOOPBACK, Protocol};
 use crate::pipeline::{self, FORWARDED, HAIRPIN, Stage};
+
+const NEIGHBOURS: &str = "neighbours";
 
 /// Builds the table that also has the backends reached over sleeve, if there are any. The kernel
 /// deletes it when the router exits.
@@ -47,15 +58,27 @@ pub(crate) fn persistent(vips: &DesiredVips, bridge: &BridgeName) -> Table {
     let mut table = translations(vips, hooks, |backend| !backend.needs_router);
     // Another cluster on this host has the same labels and the same link group.
     let to_bridge = |comment: &'static str| Rule::new(comment).oifname(bridge.as_str());
-    let snat = vips.snat_addresses.iter().map(|address| {
-        to_bridge("to another host")
-            .nfproto(IpVersion::of(*address))
-            .ct_label(FORWARDED)
-            .snat_random_to(*address)
-    });
-    let hairpin = to_bridge("masquerade so that replies return here").ct_label(HAIRPIN);
     let mut postrouting = keep_sources(&mut table, vips, bridge);
-    postrouting.extend(snat.chain([hairpin.masquerade()]));
+    let remote = vips.ingress.values().flatten();
+    let foreign = remote.filter(|backend| !backend.is_local && !backend.uses_snat_address);
+    let foreign = Vec::from_iter(foreign.map(|backend| backend.address.ip()));
+    for address in &vips.snat_addresses {
+        let ip = IpVersion::of(*address);
+        let set = ip.name("foreign");
+        postrouting.push(
+            to_bridge("to another host")
+                .nfproto(ip)
+                .ct_label(FORWARDED)
+                .ip_daddr_not_in(ip, &set)
+                .snat_random_to(*address),
+        );
+        table.add_set(set, Set::addresses(ip, &foreign));
+    }
+    postrouting.extend([FORWARDED, HAIRPIN].map(|label| {
+        let rule = to_bridge("masquerade so that replies return here");
+        rule.ct_label(label).masquerade()
+    }));
+    postrouting.extend(senders::add_to(&mut table, vips, bridge));
     pipeline::VIP_SNAT.add_to(&mut table, postrouting);
 
     let mut to_closed = Vec::new();
@@ -94,7 +117,7 @@ pub(crate) fn persistent(vips: &DesiredVips, bridge: &BridgeName) -> Table {
     table
 }
 
-/// Returns the rules that keep every SNAT off the clients of the transparent backends.
+/// Returns the rules that keep the external clients of the transparent backends out of the range.
 fn keep_sources(table: &mut Table, vips: &DesiredVips, bridge: &BridgeName) -> Vec<Rule> {
     let mut rules = Vec::new();
     for ip in IpVersion::ALL {
@@ -103,16 +126,17 @@ fn keep_sources(table: &mut Table, vips: &DesiredVips, bridge: &BridgeName) -> V
             continue;
         }
         let [transparent, opaque] = ["transparent", "opaque"].map(|stem| ip.name(stem));
-        rules.push(
-            Rule::new("to a container whose egress is this host")
+        let external = |comment| {
+            Rule::new(comment)
                 .oifname(bridge.as_str())
                 .nfproto(ip)
                 .ct_label(FORWARDED)
                 .ct_label_not(HAIRPIN)
                 .ip_daddr_in(ip, &transparent)
-                .ip_saddr_not_in(ip, &opaque)
-                .snat_to_saddr(ip),
-        );
+        };
+        let returning = external("its replies return here").ip_saddr_not_in(ip, &opaque);
+        rules.push(returning.snat_to_saddr(ip));
+        rules.push(external("its replies would not").snat_random_to(stand_in(ip)));
         table.add_set(transparent, backends);
         table.add_set(opaque, network_set(ip, &vips.opaque));
     }
@@ -143,6 +167,9 @@ fn translations(
         rules.extend(dispatch::rules(&mut table, same_address));
         table.add_chain(chain, Chain::regular(rules));
     }
+    for ip in IpVersion::ALL {
+        table.add_set(ip.name(NEIGHBOURS), Set::addresses(ip, &vips.neighbours));
+    }
     for (frontend, backends) in &vips.ingress {
         let backends = Vec::from_iter(backends.iter().copied().filter(chosen));
         add_frontend(&mut table, *frontend, &backends);
@@ -171,6 +198,7 @@ fn not_the_hosts_own(table: &mut Table, vips: &DesiredVips, ip: IpVersion) -> Ve
 /// Adds the chain of a frontend.
 fn add_frontend(table: &mut Table, frontend: Frontend, backends: &[Backend]) {
     let chain = dispatch::chain_name(frontend);
+    let ip = frontend.address.version();
     let from_another_host = |why| Rule::new(why).with(is_routed_here);
     let mut rules = vec![
         from_another_host("to the owner")
@@ -180,8 +208,15 @@ fn add_frontend(table: &mut Table, frontend: Frontend, backends: &[Backend]) {
             .iifgroup(GROUP)
             .ct_label_set(HAIRPIN)
             .build(),
-        Rule::new("from this host")
+        Rule::new("from a container's other interface")
+            .nfproto(ip)
+            .ip_saddr_in(ip, &ip.name(NEIGHBOURS))
+            .ct_label_set(HAIRPIN)
+            .build(),
+        // In a large LAN, a backend's host has return paths only to the likely owners.
+        Rule::new("from this host, which is not the owner")
             .fib_saddr_local()
+            .fib_daddr_not_local()
             .ct_label_set(HAIRPIN)
             .build(),
     ];
@@ -210,10 +245,8 @@ fn round_robin(table: &mut Table, frontend: Frontend, backends: &[Backend]) -> V
         if left > 1 {
             rule = rule.one_in(left);
         }
-        if backend.uses_snat_address {
+        if !backend.is_local {
             rule = rule.ct_label_set(FORWARDED);
-        } else if !backend.sees_client {
-            rule = rule.ct_label_set(HAIRPIN);
         }
         rules.push(translate(table, rule, frontend, backend.address));
     }

@@ -143,6 +143,12 @@ impl VipKeeper {
             };
             routes.extend(marked(mark, source.version() == IpVersion::V4, target));
         }
+        for (mac, mark) in super::return_path::marked(vips, &self.bridge) {
+            for &entrance in &vips.return_path.entrances[&mac] {
+                routes.extend(marked(mark, entrance.is_ipv4(), Target::Via(entrance)));
+            }
+        }
+        self.routes.keeps_obsolete = vips.inherits_return_path();
         results.push(self.routes.converge(&self.kernel, routes).await);
 
         results.into_iter().collect::<Result<(), _>>()?;

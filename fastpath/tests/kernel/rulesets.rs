@@ -1,4 +1,4 @@
-//! The whole ruleset of four kinds of host, as `nft` lists it, and what happens if the kernel
+//! The whole ruleset of five kinds of host, as `nft` lists it, and what happens if the kernel
 //! rejects a part.
 //!
 //! The files in `rulesets/` change with the code. `WEFT_GOLDEN=write` regenerates them; review the
@@ -12,7 +12,10 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use serde_json::json;
 use weft_fastpath::nat::{HostPort, NatTarget, Protocol, PublishedPort};
-use weft_fastpath::vip::{Backend, Egress, ExternalAddress, Frontend, Source, VipOwner};
+use weft_fastpath::vip::{
+    Backend, Egress, ExternalAddress, Frontend, IpVersion, ReturnPath, Senders, Service, Site,
+    Source, VipOwner,
+};
 use weft_fastpath::{
     BridgeName, Compiler, Component, Enforcement, Fact, Filter, Grant, Hidden, HostRules, Inbound,
     Latch, LocalPorts, MacAddr, Marks, Masquerade, Member, NextHop, OwnSubnet, Permits,
@@ -151,7 +154,6 @@ impl Host {
         let backend = |address: &str, is_local: bool| Backend {
             address: address.parse().unwrap(),
             is_local,
-            sees_client: is_local,
             uses_snat_address: !is_local,
             needs_router: !is_local,
         };
@@ -169,11 +171,12 @@ impl Host {
             range: range(),
             clients: [(WEB.into(), WEB.into())].into(),
             owner: VipOwner::Here,
-            owner_mac: None,
+            site: Site::Same,
             direct: BTreeSet::new(),
         };
         let vips = &mut host.rules.vips;
         vips.closed = [vip].into();
+        vips.transparent = [ip("10.40.0.2")].into();
         vips.snat_addresses = [ip("10.32.0.3")].into();
         vips.ingress = [(frontend, backends)].into();
         vips.egress = [(Source::Vip(vip), egress)].into();
@@ -195,6 +198,54 @@ impl Host {
         ]
         .into();
         subnets.announcers = [(announcer, vec![ip("10.40.0.1")])].into();
+        host
+    }
+
+    /// `web` is the backend of two other hosts and of a shifted range of this one, and has an egress
+    /// host in another site. The host cannot forward IPv6.
+    fn backend() -> Self {
+        let mut host = Self::plain();
+        host.has_br_netfilter = true;
+        host.add_address(&[]);
+        host.filter.inbound.has_remote_clients = true;
+        let vips = &mut host.rules.vips;
+        vips.ranges = [range()].into();
+        let service = Service {
+            addresses: [WEB.into(), ip("fd00:32::a20:2")].into(),
+            ports: [(Protocol::Tcp, 25, 25), (Protocol::Udp, 7000, 7001)].into(),
+        };
+        let entrances = [(2, "10.40.0.1"), (3, "10.44.0.1")];
+        vips.return_path = ReturnPath {
+            services: [("web".to_owned(), service)].into(),
+            entrances: entrances
+                .map(|(peer, address)| (MacAddr::from_peer(peer), vec![ip(address)]))
+                .into(),
+            routeless: [WEB.into()].into(),
+            bridges_ipv6: true,
+            is_confined: true,
+            ..ReturnPath::default()
+        };
+        let frontend = Frontend {
+            address: ExternalAddress::Host(IpVersion::V4),
+            protocol: Protocol::Udp,
+            first: 5000,
+            last: 5001,
+        };
+        vips.ingress = [(frontend, Vec::new())].into();
+        let senders = Senders {
+            port: 7000,
+            addresses: [WEB.into()].into(),
+        };
+        vips.senders = [(frontend, senders)].into();
+        let egress = Egress {
+            range: range(),
+            clients: [(ip("172.18.0.2"), WEB.into())].into(),
+            owner: VipOwner::At(ip("10.40.0.1")),
+            site: Site::Other([net("10.99.0.0/24")].into()),
+            direct: [net("192.0.2.0/24")].into(),
+        };
+        vips.egress = [(Source::Host(IpVersion::V4, "vps".to_owned()), egress)].into();
+        vips.confined = [("docker_gwbridge".to_owned(), [ip("172.18.0.2")].into())].into();
         host
     }
 
@@ -341,12 +392,13 @@ fn without_hashes(text: &str) -> String {
     words.collect()
 }
 
-fn hosts() -> [(&'static str, Host); 4] {
+fn hosts() -> [(&'static str, Host); 5] {
     [
         ("plain", Host::plain()),
         ("docker", Host::docker()),
         ("kubernetes", Host::kubernetes()),
         ("gateway", Host::gateway()),
+        ("backend", Host::backend()),
     ]
 }
 

@@ -293,8 +293,8 @@ codes! {
     VipWithoutOwner = "vip-without-owner" [],
     /// No reachable container can serve a published port.
     VipWithoutBackend = "vip-without-backend" [],
-    /// A port is published with `--local`, but a backend's replies would bypass the VIP, so its
-    /// clients are masqueraded.
+    /// A backend does not see its external clients' addresses: it has no default route, or its host
+    /// runs Weft 0.3.0.
     VipHidesClient = "vip-hides-client" [],
     /// A program has bound a port of this host after `weft publish` took it. Only clients of a
     /// loopback address reach that program.

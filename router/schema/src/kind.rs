@@ -44,5 +44,6 @@ pub enum Kind {
     Forwarder = 52,
     PortInquiry = 53,
     HostEgressUsers = 54,
+    HostNetworks = 55,
     Listing = 60,
 }

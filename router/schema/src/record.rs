@@ -298,7 +298,7 @@ pub struct Published {
     pub name: String,
     #[prost(uint32, tag = "2")]
     pub port: u32,
-    /// Whether the VIP's owner forwards only to its own backends, which keeps the client's address.
+    /// Whether the VIP's owner forwards only to its own backends.
     #[prost(bool, tag = "24")]
     pub is_local: bool,
     /// For the ports of a host, the peer to which the entry is bound.
@@ -350,6 +350,17 @@ pub struct HostEgressUsers {
     /// The networks of the clients for which that does not hold.
     #[prost(bytes, repeated, tag = "3")]
     pub networks: Vec<Vec<u8>>,
+}
+
+/// A host's networks, as far as other hosts need them.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct HostNetworks {
+    /// The clients of its backends whose replies would end on it.
+    #[prost(bytes, repeated, tag = "1")]
+    pub local: Vec<Vec<u8>>,
+    /// The networks on its links, if it stands in for a VIP.
+    #[prost(bytes, repeated, tag = "2")]
+    pub links: Vec<Vec<u8>>,
 }
 
 /// A host's part in the election of a VIP's owner.

@@ -1,4 +1,4 @@
-//! The host's *SNAT address*: a second address on the bridge, which is the source of the clients
+//! The host's *SNAT address*: a second address on the bridge, which is the source of containers
 //! that a VIP forwards to other hosts (`vip/desired.rs`). Only a VIP's candidates have one.
 
 use std::net::Ipv4Addr;

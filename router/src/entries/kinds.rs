@@ -25,8 +25,8 @@ use crate::policy::host_ports::HostPorts;
 use crate::routes::entries::{RouteApproval, RouteWithdrawal, RoutedSubnet};
 use crate::vip::election::Candidate;
 use crate::vip::entries::{
-    Egress, EgressUsers, Forwarder, HostEgress, HostEgressUsers, Inquiry, PortInquiry, Published,
-    PublishedPorts,
+    Egress, EgressUsers, Forwarder, HostEgress, HostEgressUsers, HostNetworks, Inquiry,
+    PortInquiry, Published, PublishedPorts,
 };
 
 /// The most peers and the most cluster entries that `weft status` reports as unreadable.
@@ -61,6 +61,7 @@ pub fn reencode(entry: RawEntry<'_>) -> Option<Result<Vec<u8>, Unreadable>> {
         Kind::Forwarder => entry.reencode::<Forwarder>(),
         Kind::PortInquiry => entry.reencode::<PortInquiry>(),
         Kind::HostEgress => entry.reencode::<HostEgress>(),
+        Kind::HostNetworks => entry.reencode::<HostNetworks>(),
         Kind::HostEgressUsers => entry.reencode::<HostEgressUsers>(),
         Kind::Egress => entry.reencode::<Egress>(),
         Kind::Candidate => entry.reencode::<Candidate>(),

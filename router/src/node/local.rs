@@ -136,6 +136,10 @@ impl LocalHost {
         if self.vips.has_egress_for(&request.attachment) {
             self.become_gateway(&mut peers.addresses, outputs, now)?;
         }
+        // A service manager's router could not add a backend's default route later.
+        if self.vips.is_backend(&request.attachment) && self.containers.set_next_hop(true) {
+            self.add_default_routes(outputs);
+        }
         match self.pod_with_fixed_address(&request) {
             Some(pod) => self.add_at_fixed_address(call, &pod, request, peers, now),
             None => self
@@ -265,7 +269,8 @@ impl LocalHost {
             });
         }
 
-        let became_next_hop = self.containers.set_next_hop(has_routes);
+        let has_backends = self.vips.plan().kernel.return_path.has_backends();
+        let became_next_hop = self.containers.set_next_hop(has_routes || has_backends);
         if became_next_hop {
             self.add_default_routes(outputs);
         }
@@ -474,7 +479,6 @@ impl LocalHost {
             containers: &self.containers,
             names: &self.names,
             others: &self.others,
-            policies: &self.policies,
         };
         let routes_have_changed = self.routes.update_plan(&context);
         if routes_have_changed {
@@ -483,6 +487,7 @@ impl LocalHost {
         }
         if self.vips.update_plan(&context) {
             self.policies.set_exemptions(&self.vips.plan().exemptions);
+            self.members.set_published(&self.vips.plan().reply_routes);
             updates.compare_host();
         }
         if routes_have_changed {
@@ -498,7 +503,6 @@ impl LocalHost {
         {
             self.containers
                 .set_closed(self.policies.resolved().closed_ports());
-            self.vips.policies_changed();
             updates.compare_host();
         }
     }
@@ -575,7 +579,9 @@ impl LocalHost {
             // Policies see the packets between containers only if the bridge passes them to the
             // firewall. So does kube-proxy, which must translate the replies of a service's pods.
             netfilter: !enforcement.is_empty() || policies.has_kubernetes(),
-            has_egress: vips.plan().has_egress_users || !rules.subnets.announcers.is_empty(),
+            has_egress: vips.plan().has_egress_users
+                || rules.vips.has_entrances()
+                || !rules.subnets.announcers.is_empty(),
             ..containers.desired_links()
         };
         let snat_addresses = rules.vips.snat_addresses.iter().copied();

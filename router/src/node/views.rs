@@ -103,7 +103,6 @@ impl Node {
             containers,
             names: &names,
             others: &self.local.others,
-            policies,
         };
         if vips.compute_plan(&context) != *vips.plan() {
             return Some("VIPs");

@@ -563,7 +563,7 @@ impl DesiredKernel {
         let approved = Vec::from_iter(rules.subnets.approved());
         filter.inbound = Inbound::new(&links.bridge, &links.ranges, &links.addresses, &approved);
         filter.inbound.has_subnet_clients = !rules.subnets.clients.is_empty();
-        filter.inbound.has_egress_host = rules.vips.has_remote_egress_host();
+        filter.inbound.has_remote_clients = rules.vips.has_remote_clients();
         filter.inbound.secondary.clone_from(&rules.other_ingress);
         filter.inbound.behind_gateway = rules.behind_gateway();
         filter

@@ -16,7 +16,7 @@ use crate::peers::network::Network;
 
 /// The maximum number of concurrent inquiries per router. Each makes all hosts in a subnet send
 /// broadcasts.
-const INQUIRY_LIMIT: usize = 16;
+const INQUIRY_LIMIT: usize = 256;
 
 /// One router's entry about one VIP.
 #[derive(Debug, PartialEq, Eq)]
@@ -111,6 +111,7 @@ impl Advertisements {
             });
             let trusted = |vote: Option<&Vote>| vote?.candidate.trusted_address();
             outdated.plan |= trusted(known) != trusted(vote.as_ref());
+            outdated.plan |= known.is_some() != vote.is_some();
             let has_changed = replace_entry(votes, peer, vote);
             // This router's own vote is the result of an election, not an input.
             if has_changed && !is_ours {

@@ -1,23 +1,25 @@
 //! Derives the kernel state and the policy exemptions for VIPs.
 //!
-//! A *candidate* is a host in a VIP's subnet. It gives the clients that it forwards to another host
-//! its *SNAT address*, so that host cannot apply policies to their addresses. Instead the candidate
-//! evaluates the policies, and the backend's host *exempts* the connections from that address. The
-//! candidate's own programs have its bridge address, which is not exempt.
+//! A *candidate* is a host in a VIP's subnet. An external client that it forwards to another host
+//! keeps its address (`clients.rs`), but a container gets the candidate's *SNAT address*, so that
+//! host cannot apply policies to it. Instead the candidate evaluates the policies, and the backend's
+//! host *exempts* the connections from that address. The candidate's bridge address is not exempt.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
+use weft_api::ReplyRoute;
 use weft_fastpath::vip::{
-    Backend, DesiredVips, Egress, ExternalAddress, Frontend, IpVersion, OwnedVip, Source, VipOwner,
+    Backend, DesiredVips, Egress, ExternalAddress, Frontend, IpVersion, OwnedVip, Site, Source,
+    VipOwner, stand_in,
 };
 use weft_fastpath::{BridgePort, SecondaryInterface, SecondaryInterfaces};
 use weft_gossip::PeerName;
-use weft_policy::Connection;
 
 use super::VipController;
 use super::binding::FixedHost;
+use super::clients::STANDBY_LIMIT;
 use super::config::addresses_at;
 use super::entries::Published;
 use super::ports::Place;
@@ -25,7 +27,7 @@ use crate::containers::Containers;
 use crate::containers::attachments::Attachment;
 use crate::containers::index::{Listed, NameIndex};
 use crate::peers::network::Network;
-use crate::policy::{Exemption, Exemptions, PolicyEngine};
+use crate::policy::{Exemption, Exemptions};
 
 /// The state of other features that the VIP plan depends on.
 pub(crate) struct PlanContext<'a> {
@@ -33,7 +35,6 @@ pub(crate) struct PlanContext<'a> {
     pub(crate) containers: &'a Containers,
     pub(crate) names: &'a NameIndex,
     pub(crate) others: &'a SecondaryInterfaces,
-    pub(crate) policies: &'a PolicyEngine,
 }
 
 /// The kernel state and policy exemptions that this host needs for the VIPs.
@@ -43,18 +44,16 @@ pub(crate) struct Plan {
     /// Whether a local container has an egress VIP.
     pub(crate) has_egress_users: bool,
     pub(crate) exemptions: Exemptions,
-    /// Whether a remote backend would see this host's bridge address, and not its SNAT address.
-    pub(super) depends_on_policies: bool,
+    /// What `weft-docker` must set up in the local backends.
+    pub(crate) reply_routes: BTreeMap<IpAddr, ReplyRoute>,
 }
 
 /// A backend on another host.
 pub(super) struct RemoteBackend {
-    peer: PeerName,
-    address: SocketAddr,
-    /// The bridge address that it sees as the source; `None` if it sees the SNAT address.
-    pub(super) bridge_address: Option<IpAddr>,
-    /// Whether its policies deny that bridge address, and with it every forwarded client.
-    pub(super) is_denied: bool,
+    pub(super) peer: PeerName,
+    pub(super) address: SocketAddr,
+    /// Whether this host's SNAT address is in its network.
+    uses_snat_address: bool,
 }
 
 /// Returns the addresses of the containers in `users`, in one IP version.
@@ -69,7 +68,7 @@ pub(super) fn addresses_of(
         .collect()
 }
 
-fn of_version(
+pub(super) fn of_version(
     ip: IpVersion,
     addresses: impl IntoIterator<Item = IpAddr>,
 ) -> impl Iterator<Item = IpAddr> {
@@ -178,28 +177,29 @@ impl VipController {
 
         let plan = self.compute_plan(context);
         log_moves(&self.plan.kernel, &plan.kernel);
+        // The first backend needs another pass, which gives the containers a default route.
+        let [had, has] = [&self.plan, &plan].map(|of| of.kernel.return_path.has_backends());
+        self.outdated.plan |= had != has;
         std::mem::replace(&mut self.plan, plan) != self.plan
     }
 
     /// Computes the plan from the elections and the containers of all hosts.
     pub(crate) fn compute_plan(&self, context: &PlanContext<'_>) -> Plan {
-        let ports = self.config.ingress.iter();
-        let mut remote = ports
-            .filter(|(port, _)| self.forwards(port.address))
-            .flat_map(|(port, to)| self.remote_backends(*port, to, context));
-        let kernel = if self.is_watched() {
+        let mut kernel = if self.is_watched() {
             self.kernel(context)
         } else {
             DesiredVips::default()
         };
+        let exemptions = self.exemptions(context);
+        let trusted = exemptions.trusted.iter();
+        kernel.return_path.shared_sources = trusted.flat_map(|of| of.hosts.clone()).collect();
+        kernel.return_path.is_confined = self.is_confined(&kernel, context.containers);
+        kernel.snat_addresses = self.snat_addresses(context.containers).collect();
         Plan {
-            kernel: DesiredVips {
-                snat_addresses: self.snat_addresses(context.containers).collect(),
-                ..kernel
-            },
-            depends_on_policies: remote.any(|backend| backend.bridge_address.is_some()),
+            reply_routes: self.reply_routes(&kernel, context.containers),
             has_egress_users: self.config.has_egress_users(context.containers),
-            exemptions: self.exemptions(context),
+            kernel,
+            exemptions,
         }
     }
 
@@ -219,7 +219,7 @@ impl VipController {
         {
             let mut remote = self.remote_backends(*port, to, context);
             if context.containers.serving(&to.name).next().is_some()
-                || remote.any(|backend| !backend.is_denied && !network.lacks_datapath(backend.peer))
+                || remote.any(|backend| !network.lacks_datapath(backend.peer))
             {
                 return true;
             }
@@ -254,7 +254,12 @@ impl VipController {
             .electors
             .get(&address)
             .is_some_and(|(_, elector)| elector.is_owner());
+        // Among so many candidates, the new owner may have no return path yet.
+        let mut candidates = self.advertisements.candidates(address);
+        let may_be_unknown =
+            self.plan.kernel.return_path.has_backends() && candidates.nth(STANDBY_LIMIT).is_some();
         owned.contains_key(&address) != is_owner
+            || may_be_unknown
             || egress
                 .get(&Source::Vip(address))
                 .is_some_and(|egress| egress.owner != self.egress_owner(address, network))
@@ -280,6 +285,8 @@ impl VipController {
             .filter(|(port, _)| self.forwards(port.address));
         let mut desired = DesiredVips {
             is_watched: true,
+            is_catching_up: self.is_catching_up,
+            ranges: self.egress_ranges(context).into_iter().collect(),
             closed: self.config.addresses().filter(is_candidate).collect(),
             open: self
                 .config
@@ -330,6 +337,11 @@ impl VipController {
         });
         desired.via_owner = via_owner.map(|(port, _)| port).collect();
 
+        self.add_return_path(&mut desired, context);
+        self.add_transparent(&mut desired, context);
+        self.add_senders(&mut desired, context);
+        self.add_confined(&mut desired, context);
+
         let mut sources = desired.egress.keys();
         let has_egress6 = sources.any(|source| source.version() == IpVersion::V6);
         if !desired.forwarding6.is_empty() || has_egress6 {
@@ -337,7 +349,7 @@ impl VipController {
                 .forwarding6
                 .insert(self.settings.kernel.bridge.to_string());
         }
-        if !desired.egress.is_empty() {
+        if !desired.egress.is_empty() || desired.return_path.has_backends() {
             let ports = context
                 .others
                 .containers
@@ -377,27 +389,6 @@ impl VipController {
             && self.hosts.any_needs_router()
     }
 
-    /// Whether a local backend's replies return through this host, so that it can see the addresses
-    /// of its clients in one IP version.
-    pub(super) fn sees_client(
-        &self,
-        ip: IpVersion,
-        backend: &Attachment,
-        others: &SecondaryInterfaces,
-    ) -> bool {
-        // A Docker container replies through Docker's own bridge. Strict reverse-path filtering
-        // blocks that asymmetric path.
-        let allows_asymmetric_path = ip == IpVersion::V4
-            && self
-                .nics
-                .as_ref()
-                .is_some_and(|nics| !nics.has_strict_filter);
-        let has_other_bridge = other_ports(others, backend.key.host_veth(&self.settings))
-            .next()
-            .is_some();
-        backend.has_gateway || (has_other_bridge && allows_asymmetric_path)
-    }
-
     /// Returns the backends of a published port. Those in other sites, and after them those on
     /// unreachable hosts, are included only if there are no others.
     fn backends(&self, port: Frontend, to: &Published, context: &PlanContext<'_>) -> Vec<Backend> {
@@ -409,7 +400,6 @@ impl VipController {
                 backends.push(Backend {
                     address: SocketAddr::new(address, to.port),
                     is_local: true,
-                    sees_client: self.sees_client(ip, container, context.others),
                     uses_snat_address: false,
                     needs_router: false,
                 });
@@ -417,8 +407,7 @@ impl VipController {
         }
 
         let network = context.network;
-        let mut remote = Vec::from_iter(self.remote_backends(port, to, context));
-        remote.retain(|backend| !backend.is_denied);
+        let remote = Vec::from_iter(self.remote_backends(port, to, context));
         let distance = |backend: &RemoteBackend| Distance::to(backend.peer, network);
         let nearest = if backends.is_empty() {
             remote.iter().map(distance).min()
@@ -430,8 +419,7 @@ impl VipController {
                 backends.push(Backend {
                     address: backend.address,
                     is_local: false,
-                    sees_client: false,
-                    uses_snat_address: backend.bridge_address.is_none(),
+                    uses_snat_address: backend.uses_snat_address,
                     needs_router: !network.is_reached_by_kernel(backend.peer),
                 });
             }
@@ -448,10 +436,6 @@ impl VipController {
     ) -> impl Iterator<Item = RemoteBackend> {
         let bridge = self.settings.with_ipv6(&context.containers.host().exposed);
         let snat = Vec::from_iter(self.snat_addresses(context.containers));
-        let policies = context.policies.resolved().policies();
-        let mut protocols = weft_policy::Protocol::ALL.into_iter();
-        let protocol = protocols.find(|known| known.number() == frontend.protocol as u8);
-
         let replicas = context.names.called_elsewhere(&to.name);
         replicas.filter_map(move |(peer, replica)| {
             let server = backend_address(frontend.address, replica)?;
@@ -466,23 +450,10 @@ impl VipController {
                     .find(|net| net.addr().is_ipv4() == server.is_ipv4())
             };
             let own = shared.max_by_key(|net| net.prefix_len()).or_else(any);
-            let bridge_address = own
-                .filter(|net| !snat.iter().any(|address| net.contains(address)))
-                .map(IpNet::addr);
-            let is_denied = bridge_address.is_some_and(|client| {
-                let port = protocol.map(|protocol| (protocol, to.port));
-                let connection = Connection {
-                    client,
-                    server,
-                    port,
-                };
-                connection.evaluate(policies).is_err()
-            });
             Some(RemoteBackend {
                 peer,
                 address: SocketAddr::new(server, to.port),
-                bridge_address,
-                is_denied,
+                uses_snat_address: own.is_none_or(|net| snat.iter().any(|at| net.contains(at))),
             })
         })
     }
@@ -554,7 +525,7 @@ impl VipController {
                     range,
                     clients,
                     owner,
-                    owner_mac: None,
+                    site: Site::Same,
                     direct: BTreeSet::new(),
                 },
             );
@@ -584,21 +555,15 @@ impl VipController {
 
         // This includes `--local` ports, which may still have connections from before they became
         // local.
-        for (ports, to) in &self.config.published {
-            let here: Vec<&Attachment> = context
-                .containers
-                .connected()
-                .filter(|one| one.names.contains(&to.name))
-                .collect();
-            if here.is_empty() {
+        for port in self.local_ports(context.containers) {
+            let (ports, to) = (port.ports, port.to);
+            if self.entrances(&port, context).is_empty() {
                 continue;
             }
             for address in addresses_at(&ports.at, &self.settings) {
                 let ip = address.version();
-                let hosts = self.trusted_addresses(&ports.at, to, ip);
-                if hosts.is_empty() {
-                    continue;
-                }
+                let mut hosts = self.trusted_addresses(&ports.at, to, ip);
+                hosts.insert(stand_in(ip));
                 // Other hosts forward only to a container's first address, and evaluate policies
                 // only for that address.
                 let first = |one: &&Attachment| {
@@ -606,7 +571,7 @@ impl VipController {
                 };
                 exemptions.trust(Exemption {
                     hosts,
-                    containers: here.iter().filter_map(first).collect(),
+                    containers: port.backends.iter().filter_map(first).collect(),
                     protocol: ports.protocol as u8,
                     ports: [(to.port, ports.last_of(to).unwrap_or(to.port))].into(),
                 });

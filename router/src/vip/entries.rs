@@ -22,8 +22,7 @@ pub struct Published {
     pub name: String,
     /// The destination port on the backend containers; for a range, the first.
     pub port: u16,
-    /// Whether only the backends on the VIP's owner get traffic, so that they see the client's
-    /// address.
+    /// Whether only the backends on the VIP's owner get traffic.
     pub is_local: bool,
     /// For the ports of a host, the peer to which the entry is bound ([`FixedHost`]).
     pub peer: Option<PeerName>,
@@ -106,6 +105,21 @@ impl RecordEntry for HostEgressUsers {
     const KIND: u16 = Kind::HostEgressUsers as u16;
     /// The nickname of that host.
     type Id = String;
+}
+
+/// A host's networks, as far as other hosts need them. The entry itself says that the host returns
+/// its backends' replies to the host through which their connection came.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct HostNetworks {
+    /// If it has a backend: the clients whose replies would end on it.
+    pub local: BTreeSet<IpNet>,
+    /// If it stands in for a VIP: the networks on its links.
+    pub links: BTreeSet<IpNet>,
+}
+
+impl RecordEntry for HostNetworks {
+    const KIND: u16 = Kind::HostNetworks as u16;
+    type Id = ();
 }
 
 impl RecordEntry for Candidate {
@@ -236,6 +250,24 @@ impl Schema for HostEgressUsers {
             addresses: Schema::from_wire(wire.addresses)?,
             returning: Schema::from_wire(wire.returning)?,
             networks: Schema::from_wire(wire.networks)?,
+        })
+    }
+}
+
+impl Schema for HostNetworks {
+    type Wire = wire::HostNetworks;
+
+    fn to_wire(&self) -> Self::Wire {
+        Self::Wire {
+            local: self.local.to_wire(),
+            links: self.links.to_wire(),
+        }
+    }
+
+    fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
+        Ok(Self {
+            local: Schema::from_wire(wire.local)?,
+            links: Schema::from_wire(wire.links)?,
         })
     }
 }

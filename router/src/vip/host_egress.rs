@@ -1,23 +1,23 @@
 //! Egress through a host that stands in for a VIP (`fixed.rs`).
 //!
-//! Each router lists its containers that leave through that host, and says whose replies it can
-//! route back there. Where that host also forwards a port to one of those, it keeps the clients'
-//! addresses.
+//! Each router lists its containers that leave through that host. An egress host of 0.3.0 also
+//! reads there whose replies can return to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Instant;
 
 use ipnet::IpNet;
-use weft_fastpath::vip::{DesiredVips, Egress, IpVersion, LINK_LOCAL, Source, VipOwner};
-use weft_fastpath::{MacAddr, SecondaryInterfaces};
-use weft_gossip::Mesh;
+use weft_fastpath::SecondaryInterfaces;
+use weft_fastpath::vip::{DesiredVips, Egress, IpVersion, LINK_LOCAL, Site, Source, VipOwner};
+use weft_gossip::{Mesh, PeerName};
 
-use super::desired::other_ports;
+use super::clients::local_networks;
 use super::entries::HostEgressUsers;
 use super::fixed::EgressHost;
 use super::{PlanContext, VipController};
 use crate::containers::Containers;
+use crate::peers::network::Network;
 
 impl VipController {
     /// Sets the subnets that any host announces.
@@ -36,16 +36,14 @@ impl VipController {
     ) {
         let mut entries = BTreeMap::new();
         for (nickname, users) in self.users_by_nickname(containers) {
-            // A reply to one of this host's own addresses would end here.
-            let own = others.host_addresses.iter().map(|own| own.addr().into());
             let mut entry = HostEgressUsers {
-                networks: own.chain(bridge_networks(others)).collect(),
+                networks: local_networks(others),
                 ..HostEgressUsers::default()
             };
             for user in users {
                 let addresses = containers.all_addresses(user);
                 let returns =
-                    |address: &&IpAddr| self.sees_client(IpVersion::of(**address), user, others);
+                    |address: &&IpAddr| self.can_answer(IpVersion::of(**address), user, others);
                 entry.returning.extend(addresses.iter().filter(returns));
                 entry.addresses.extend(addresses);
             }
@@ -80,13 +78,24 @@ impl VipController {
                     range,
                     clients: self.local_clients(ip, &users, context),
                     owner: next_hop.map_or(VipOwner::None, VipOwner::At),
-                    owner_mac: owner.map(|peer| MacAddr::from_peer(peer.as_u64())),
+                    site: self.site_of(owner, context.network),
                     direct: direct.clone(),
                 };
                 let source = Source::Host(ip, name.clone());
                 desired.egress.insert(source, egress);
             }
         }
+    }
+
+    /// Returns where an egress host is. One of 0.3.0 does not name its links, so it goes on getting
+    /// all external traffic.
+    fn site_of(&self, host: Option<PeerName>, network: &Network) -> Site {
+        let Some(host) = host else {
+            return Site::Unknown;
+        };
+        let networks = self.networks.get(&host);
+        let elsewhere = networks.filter(|_| network.is_in_other_site(host));
+        elsewhere.map_or(Site::Same, |networks| Site::Other(networks.links.clone()))
     }
 
     /// Adds what this host does as the egress of other hosts' containers.
@@ -102,7 +111,7 @@ impl VipController {
                 range,
                 clients: in_range.map(|user| (*user, *user)).collect(),
                 owner: VipOwner::Here,
-                owner_mac: None,
+                site: Site::Same,
                 direct: BTreeSet::new(),
             };
             let source = Source::Host(IpVersion::of(range.addr()), nickname.clone());
@@ -111,31 +120,5 @@ impl VipController {
             }
             desired.egress.insert(source, egress);
         }
-
-        desired.opaque = &self.routed_subnets | &bridge_networks(context.others);
-        let names = self.config.ingress.values().map(|to| to.name.as_str());
-        for name in BTreeSet::from_iter(names) {
-            // A replica that gets no new clients may still have connections.
-            for (peer, replica) in context.names.called_elsewhere(name) {
-                let Some(users) = self.fixed.users.get(&peer) else {
-                    continue;
-                };
-                let addresses = replica.named.addresses.iter();
-                let returning = addresses.filter(|address| users.returning.contains(*address));
-                desired.transparent.extend(returning);
-                desired.opaque.extend(&users.networks);
-            }
-        }
     }
-}
-
-/// Returns the networks of the other bridges on which this host's containers have ports.
-fn bridge_networks(others: &SecondaryInterfaces) -> BTreeSet<IpNet> {
-    let veths = others.containers.keys();
-    let ports = veths.flat_map(|veth| other_ports(others, Some(veth.clone())));
-    let addresses = Vec::from_iter(ports.flat_map(|port| &port.addresses));
-    let networks = others.host_addresses.iter().map(IpNet::trunc);
-    networks
-        .filter(|network| addresses.iter().any(|address| network.contains(*address)))
-        .collect()
 }

@@ -4,9 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
 
-use weft_api::{
-    ApiError, Code, Egress, Finding, IdleBackend, Problem, Published, Remedy, Severity,
-};
+use weft_api::{ApiError, Code, Egress, Finding, IdleBackend, Problem, Published, Remedy};
 use weft_fastpath::vip::{ExternalAddress, IpVersion};
 use weft_gossip::PeerName;
 
@@ -348,12 +346,9 @@ impl VipController {
 
     /// Checks that the containers of this host can use their VIPs.
     pub(crate) fn host_findings(&self, context: &PlanContext<'_>) -> Vec<Finding> {
-        let local = self.local_only_services().into_iter();
-        let hidden = local
-            .filter_map(|(at, peer, name)| self.hidden_client_problem(at, peer, name, context));
+        let hidden = self.hidden_client_problems(context).into_iter();
         let mut lines: Vec<Finding> = hidden
             .chain(self.routed_client_problems())
-            .chain(self.denied_backend_problems(context))
             .chain(self.shadowed_port_problems())
             .map(Finding::from)
             .collect();
@@ -407,44 +402,6 @@ impl VipController {
         })
     }
 
-    /// Checks that the backends on other hosts admit the clients that this host would forward.
-    fn denied_backend_problems(&self, context: &PlanContext<'_>) -> Vec<Problem> {
-        let mut problems = BTreeMap::new();
-        for (port, backends) in &self.plan.kernel.ingress {
-            let (at, is_owner) = match port.address {
-                ExternalAddress::Host(_) => (Place::Host(self.settings.nickname.clone()), true),
-                ExternalAddress::Vip(vip) => {
-                    (Place::Vip(vip), self.plan.kernel.owned.contains_key(&vip))
-                }
-            };
-            let Some(to) = self.config.ingress.get(port) else {
-                continue;
-            };
-            let denied = self
-                .remote_backends(*port, to, context)
-                .find(|one| one.is_denied);
-            let Some(source) = denied.and_then(|backend| backend.bridge_address) else {
-                continue;
-            };
-            let name = &to.name;
-            let text = format!(
-                "this host forwards no client of {} to {name} on other hosts: it has no SNAT \
-                 address in their network, and their policies deny its bridge address",
-                at.subject()
-            );
-            let remedy = format!(
-                "if the range is full, free an address; or admit {source} by an ipBlock, which \
-                 also admits this host's programs; or publish with --local"
-            );
-            let mut problem = Problem::warning(Code::VipWithoutBackend, &at, text, remedy);
-            if backends.is_empty() && is_owner {
-                problem.severity = Severity::Error;
-            }
-            problems.insert((at, name), problem);
-        }
-        problems.into_values().collect()
-    }
-
     /// Checks that the owner of a VIP with a `--local` port has a backend.
     fn owner_backend_problem(
         &self,
@@ -483,37 +440,6 @@ impl VipController {
             ));
         }
         None
-    }
-
-    /// Checks that the backends of a `--local` port on this host would see their clients.
-    fn hidden_client_problem(
-        &self,
-        at: &Place,
-        peer: Option<PeerName>,
-        name: &str,
-        context: &PlanContext<'_>,
-    ) -> Option<Problem> {
-        let ip = at.address().version();
-        let is_elsewhere = at.host(peer).is_some_and(|host| !self.is_meant_by(&host));
-        if is_elsewhere || !self.forwards(at.address()) {
-            return None;
-        }
-        let mut backends = context.containers.serving(name);
-        let affected = backends.find(|backend| !self.sees_client(ip, backend, context.others))?;
-
-        let remedy = if !affected.is_docker() {
-            "give it a default route through this host, as `weft expose` does"
-        } else if ip == IpVersion::V4 {
-            "set net.ipv4.conf.all.rp_filter and net.ipv4.conf.default.rp_filter to 2, and use no \
-             --internal network"
-        } else {
-            "Docker's containers see only the clients of an IPv4 VIP"
-        };
-        let text = format!(
-            "{name} on this host does not see the addresses of the clients of {at}, despite \
-             --local"
-        );
-        Some(Problem::warning(Code::VipHidesClient, at, text, remedy))
     }
 
     /// Names the owner of a VIP, or says why it has none.

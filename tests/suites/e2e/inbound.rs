@@ -155,7 +155,9 @@ fn a_published_port_exposes_that_port_only() -> Result<()> {
         for (vip, source) in vips.into_iter().zip(site.impersonate()?) {
             site.drops(source, vip, &published, SPOOFED)?;
         }
-        Ok(())
+        // The stand-in for an external client, which the policies of a backend admit.
+        site.lan.netns().ip("addr add 192.0.0.7 dev lo")?;
+        site.drops("192.0.0.7".parse()?, vips[0], &published, SPOOFED)
     })
 }
 

@@ -24,11 +24,13 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use weft_nftables::field::{Field, IIFNAME, OIFNAME};
 use weft_nftables::{Chain, CtDirection, IpVersion, Key, Rule, Set, Table, state, status};
+use weft_policy::DNS_ADDRESS;
 use weft_problem::DropReason;
 
 use crate::drops::{Blame, DropExt as _};
 use crate::names::{BridgeName, GATEWAY_BRIDGE, GROUP};
 use crate::pipeline::{self, FROM_GUEST, MarkExt as _, marks_of, route_marks_of};
+use crate::vip::stand_in;
 
 /// The name of the chain.
 pub(super) const CHAIN: &str = "inbound";
@@ -54,8 +56,8 @@ pub struct Inbound {
     /// Whether containers send to other hosts' subnets from their ports on other bridges (see
     /// `subnets`).
     pub has_subnet_clients: bool,
-    /// Whether they answer the clients of their egress host from there (see `vip::through_host`).
-    pub has_egress_host: bool,
+    /// Whether they answer other hosts' clients from there (see `vip::return_path`).
+    pub has_remote_clients: bool,
     /// Other programs' interfaces that receive packets from our containers.
     pub secondary: BTreeSet<String>,
     /// The destinations on Docker's gateway bridge that only published ports and replies reach.
@@ -81,7 +83,7 @@ impl Inbound {
             ranges: IpNet::aggregate(&ranges.iter().chain(&own).map(IpNet::trunc).collect()),
             is_gateway: !own.is_empty(),
             has_subnet_clients: false,
-            has_egress_host: false,
+            has_remote_clients: false,
             secondary: BTreeSet::new(),
             behind_gateway: BTreeSet::new(),
             routed: routed.iter().map(IpNet::trunc).collect(),
@@ -98,18 +100,21 @@ impl Inbound {
                     .accept(),
             );
         }
-        if self.has_egress_host {
+        if self.has_remote_clients {
             rules.push(
-                Rule::new("to a client of the egress host")
+                Rule::new("to a client of another host")
                     .mark_prefix(marks_of(&self.bridge))
                     .ct_reply()
                     .accept(),
             );
         }
-        for range in &self.ranges {
+        // The policies of a backend admit the stand-in, and the DNS server.
+        let trusted = IpVersion::ALL.map(stand_in).into_iter();
+        let trusted = trusted.chain([DNS_ADDRESS.into()]).map(IpNet::from);
+        for range in self.ranges.iter().copied().chain(trusted) {
             rules.push(
                 Rule::new(DropReason::InboundSpoofed)
-                    .inet_saddr(*range)
+                    .inet_saddr(range)
                     .drop_counted(Blame::Destination),
             );
         }

@@ -100,13 +100,13 @@ impl Classifiers {
 
     /// Matches the frames that no IP socket has sent. Only a packet socket or a tap device lets its
     /// user choose where an offloaded checksum is written.
-    pub(super) fn raw_frames(&'static self) -> Program {
+    pub(super) fn raw_frames(&'static self) -> Program<'static> {
         Program::Extended(self.raw_frames.as_fd())
     }
 
     /// Drops the frames from the ports that the [latch](crate::Latch) has not passed, and clears
     /// its bit in the priority.
-    pub(super) fn arriving(&'static self) -> Program {
+    pub(super) fn arriving(&'static self) -> Program<'static> {
         Program::Extended(self.arriving.as_fd())
     }
 }

@@ -1,7 +1,7 @@
 //! Deletes conntrack entries that a change to containers, published ports, VIPs or subnet routes
 //! has made stale.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -17,6 +17,7 @@ use crate::nat::{Nat, Stale};
 use crate::subnets::Bypassing;
 use crate::subnets::routing::HostRouting;
 use crate::vip::DesiredVips;
+use crate::vip::stale::StaleFlows;
 
 const ENTRY_COUNT: &str = "/proc/sys/net/netfilter/nf_conntrack_count";
 
@@ -26,9 +27,10 @@ pub struct ConntrackCleaner {
     kernel: Option<Arc<Conntrack>>,
     /// The NAT state at the last cleanup.
     settled: Nat,
-    /// The VIP state at the last cleanup, or `None` before the first one. The first cleanup keeps
-    /// the conntrack entries that the router's previous run left for VIPs.
+    /// The VIP state at the last cleanup, or `None` before the first one.
     settled_vips: Option<DesiredVips>,
+    /// Whether the rules of VIPs were missing since the last cleanup.
+    lacked_vip_rules: bool,
     /// Whether the rules for published ports have changed since the last cleanup.
     rewritten: bool,
     /// Whether network policies have enabled conntrack since the last cleanup.
@@ -46,6 +48,7 @@ impl ConntrackCleaner {
             kernel: Conntrack::open().ok().map(Arc::new),
             settled: Nat::default(),
             settled_vips: None,
+            lacked_vip_rules: false,
             rewritten: false,
             began_tracking: false,
             settled_routes: Bypassing::default(),
@@ -80,6 +83,10 @@ impl ConntrackCleaner {
         self.began_tracking = true;
     }
 
+    pub(super) fn vip_rules_created(&mut self) {
+        self.lacked_vip_rules = true;
+    }
+
     pub(super) fn subnet_rules_created(&mut self) {
         self.lacked_subnet_rules = true;
     }
@@ -97,7 +104,7 @@ impl ConntrackCleaner {
     ) -> Result<(), Error> {
         let subnets = &rules.subnets;
         let nat_change = self.settle_nat(&rules.nat);
-        let vip_change = self.settle_vips(&rules.vips);
+        let vip_change = self.settle_vips(rules);
         let routes = Bypassing::new(subnets, routing);
         let lacked_rules = self.lacked_subnet_rules && !subnets.routes.is_empty();
         self.lacked_subnet_rules = false;
@@ -123,10 +130,7 @@ impl ConntrackCleaner {
                 &error,
             )
         };
-        let has_host_ports = vip_change
-            .as_ref()
-            .is_some_and(|(before, now)| before.has_host_ports() || now.has_host_ports());
-        let host = if lacked_rules || has_host_ports || stale.needs_host_addresses() {
+        let host = if lacked_rules || vip_change.is_some() || stale.needs_host_addresses() {
             host_addresses().map_err(failed)?
         } else {
             BTreeSet::new()
@@ -136,8 +140,8 @@ impl ConntrackCleaner {
             if stale.contains(flow, &host, &vips) {
                 return true;
             }
-            if let Some((before, now)) = &vip_change
-                && now.invalidates(before, flow, &host)
+            if let Some(stale) = &vip_change
+                && stale.contains(flow, &host)
             {
                 return true;
             }
@@ -175,16 +179,29 @@ impl ConntrackCleaner {
         stale
     }
 
-    /// Records the VIP state. Returns the previous and the new one, if entries may have become
-    /// stale.
-    fn settle_vips(&mut self, vips: &DesiredVips) -> Option<(DesiredVips, DesiredVips)> {
-        if let Some(before) = &self.settled_vips
-            && !vips.may_invalidate(before)
-        {
+    /// Records the VIP state. Returns a predicate if entries may have become stale.
+    fn settle_vips(&mut self, rules: &HostRules) -> Option<StaleFlows> {
+        let vips = &rules.vips;
+        let lacked_rules = std::mem::take(&mut self.lacked_vip_rules);
+        let is_due = match &self.settled_vips {
+            Some(before) => lacked_rules || StaleFlows::is_due(before, vips),
+            None => vips.has_ingress_or_egress(),
+        };
+        if !is_due {
+            self.settled_vips.get_or_insert_with(|| vips.clone());
             return None;
         }
-        let before = self.settled_vips.replace(vips.clone())?;
-        Some((before, vips.clone()))
+        // The previous run is taken to have had the same ports and egresses.
+        let before = self.settled_vips.replace(vips.clone());
+        let before = before.unwrap_or_else(|| DesiredVips {
+            senders: BTreeMap::new(),
+            ..vips.clone()
+        });
+        Some(StaleFlows {
+            now: vips.clone(),
+            before,
+            subnets: rules.subnets.prefixes().collect(),
+        })
     }
 }
 

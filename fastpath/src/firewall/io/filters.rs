@@ -18,6 +18,8 @@
 //! with a `clsact` that redirects as it did.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use netlink_packet_route::link::{InfoKind, LinkAttribute};
@@ -58,6 +60,8 @@ enum Role {
     Port(Option<u32>),
     /// The same under an egress policy, for all frames from no IP socket.
     Sender(u32),
+    /// The latch's filter for the confined sources on another program's bridge, by their hash.
+    OtherBridge(u64),
 }
 
 /// Reads and writes the tc filters of one bridge.
@@ -70,6 +74,8 @@ pub struct Filters {
     latch: Option<Latch>,
     /// The index of the `ifb` device, while it is needed.
     detour: Option<u32>,
+    /// The program of each [`Role::OtherBridge`].
+    confining: BTreeMap<u64, Vec<libc::sock_filter>>,
     /// When each port that a CNI runtime has just attached may get its filters.
     waiting: BTreeMap<String, Instant>,
     /// The nftables table for those ports.
@@ -85,6 +91,7 @@ impl Filters {
             written: BTreeMap::new(),
             latch: None,
             detour: None,
+            confining: BTreeMap::new(),
             waiting: BTreeMap::new(),
         }
     }
@@ -229,6 +236,9 @@ impl Filters {
     /// once the latch's tables mark the frames.
     pub async fn add_missing(&mut self, latch: &Latch, links: &Desired) -> Vec<Error> {
         self.latch = Some(latch.clone());
+        let sources = latch.confined.values();
+        let confining = sources.map(|all| (hash(all), programs::arriving_from(all)));
+        self.confining = confining.collect();
         let mut errors = Vec::new();
         self.detour = None;
         if latch.completes_checksums {
@@ -271,6 +281,9 @@ impl Filters {
 
     fn wanted(&self, latch: &Latch, links: &Desired) -> BTreeMap<String, Role> {
         let mut wanted = BTreeMap::from([(self.bridge.to_string(), Role::Bridge)]);
+        for (bridge, sources) in &latch.confined {
+            wanted.insert(bridge.clone(), Role::OtherBridge(hash(sources)));
+        }
         if latch.covers_ports {
             let uplinks = UplinkPort::ALL.map(|port| self.bridge.uplink(port));
             wanted.extend(uplinks.map(|name| (name, Role::Port(None))));
@@ -344,11 +357,15 @@ impl Filters {
 
     /// Returns the three filters that an interface can have; without a program if its role has no
     /// use for one. Of two with one hook, that which is added later runs first.
-    fn slots(&self, role: Role) -> [tc::Filter; 3] {
+    fn slots(&self, role: Role) -> [tc::Filter<'_>; 3] {
         let none: &[libc::sock_filter] = &[];
         let (leaving, arriving, redirect) = match role {
             Role::Foreign => (none, none, None),
             Role::Bridge => (programs::LEAVING_BRIDGE, programs::ARRIVING, None),
+            Role::OtherBridge(hash) => {
+                let program = self.confining.get(&hash);
+                (none, program.map_or(none, Vec::as_slice), None)
+            }
             Role::Port(None) => (programs::LEAVING, none, None),
             Role::Port(detour) => (programs::LEAVING, programs::LINK_LOCAL, detour),
             Role::Sender(detour) => (programs::LEAVING, programs::LINK_LOCAL, Some(detour)),
@@ -427,7 +444,7 @@ impl Filters {
         result.map_err(|error| Error::kernel(name, "turn off the offloads of", &error))
     }
 
-    fn filter(&self, hook: Hook, program: &'static [libc::sock_filter]) -> tc::Filter {
+    fn filter<'a>(&self, hook: Hook, program: &'a [libc::sock_filter]) -> tc::Filter<'a> {
         tc::Filter {
             hook,
             priority: FILTER_PRIORITY,
@@ -464,4 +481,8 @@ impl Filters {
                       nftables tables, and drop NET_RAW from containers";
         is_lasting.then(|| Problem::warning(Code::KernelFailed, error.object(), message, remedy))
     }
+}
+
+fn hash(sources: &BTreeSet<IpAddr>) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::new().hash_one(sources)
 }

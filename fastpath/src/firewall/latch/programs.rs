@@ -1,7 +1,11 @@
 //! The classic BPF programs of our tc filters. Unlike eBPF, they need no further capability.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
 use libc::sock_filter;
 use weft_nftables::ether_type::{IPV4, IPV6};
+use weft_nftables::octets;
 use weft_nftables::protocol::TCP;
 
 use crate::MacAddr;
@@ -21,6 +25,8 @@ const SOURCE_MAC: u32 = 6;
 const FRAGMENT_FIELD: u32 = 14 + 6;
 const NEXT_HEADER: u32 = 14 + 6;
 const PROTOCOL: u32 = 14 + 9;
+const SOURCE4: u32 = 14 + 12;
+const SOURCE6: u32 = 14 + 8;
 /// Those of the TCP flags in a packet without IP options or extension headers.
 const TCP_FLAGS4: u32 = 14 + 20 + 13;
 const TCP_FLAGS6: u32 = 14 + 40 + 13;
@@ -49,6 +55,49 @@ const NO_MATCH: sock_filter = step(RETURN, 0, 0, 0);
 /// Drops the frames for this host that have no mark at all. With eBPF, `classifier` is stricter.
 pub(crate) const ARRIVING: &[sock_filter] =
     &[step(WORD_AT, 0, 0, MARK), step(EQUAL, 0, 1, 0), DROP, PASS];
+
+/// The same for another program's bridge, and only for the packets from these `sources`.
+///
+/// The kernel allows 4,096 instructions. A source takes one, if it differs from others only in its
+/// last 32 bits, and a bridge has at most 1,024 ports.
+pub(crate) fn arriving_from(sources: &BTreeSet<IpAddr>) -> Vec<sock_filter> {
+    /// So many comparisons are within the reach of a conditional jump.
+    const RUN: usize = 200;
+    let mut groups = BTreeMap::<_, Vec<u32>>::new();
+    for &source in sources {
+        let (ether_type, start) = match source {
+            IpAddr::V4(_) => (IPV4, SOURCE4),
+            IpAddr::V6(_) => (IPV6, SOURCE6),
+        };
+        let octets = octets(source);
+        let words = octets.as_chunks().0.iter().copied().map(u32::from_be_bytes);
+        let mut shared = vec![(ETHER_TYPE, u32::from(ether_type))];
+        shared.extend((start..).step_by(4).zip(words));
+        let (offset, last) = shared.pop().expect("an address has a word");
+        groups.entry((shared, offset)).or_default().push(last);
+    }
+
+    let mut program = vec![step(WORD_AT, 0, 0, MARK), step(EQUAL, 1, 0, 0), PASS];
+    for ((shared, offset), lasts) in groups {
+        for run in lasts.chunks(RUN) {
+            // From the end, so that the length is the distance of a jump past the drop.
+            let mut reversed = vec![DROP];
+            let past = |rest: &[sock_filter]| u8::try_from(rest.len()).expect("a run is short");
+            for &last in run {
+                let to_drop = past(&reversed) - 1;
+                reversed.push(step(EQUAL, to_drop, u8::from(to_drop == 0), last));
+            }
+            reversed.push(step(WORD_AT, 0, 0, offset));
+            for &(offset, value) in shared.iter().rev() {
+                reversed.push(step(EQUAL, 0, past(&reversed), value));
+                reversed.push(step(WORD_AT, 0, 0, offset));
+            }
+            program.extend(reversed.into_iter().rev());
+        }
+    }
+    program.push(PASS);
+    program
+}
 
 /// Drops the frames for a port that the latch has not marked. It spares what the router and the
 /// bridge send past nftables: ARP, multicast announcements and queries, and probes.
@@ -132,3 +181,48 @@ pub(crate) const FRAGMENTS: &[sock_filter] = &[
 
 /// Matches every frame.
 pub(crate) const EVERYTHING: &[sock_filter] = &[MATCH];
+
+#[cfg(test)]
+mod tests {
+    use std::net::{Ipv4Addr, Ipv6Addr};
+
+    use super::*;
+
+    fn drops(program: &[sock_filter], mark: u32, source: IpAddr) -> bool {
+        let (ether_type, start) = match source {
+            IpAddr::V4(_) => (IPV4, SOURCE4),
+            IpAddr::V6(_) => (IPV6, SOURCE6),
+        };
+        let word = |offset| match offset {
+            MARK => mark,
+            ETHER_TYPE => ether_type.into(),
+            _ => u32::from_be_bytes(octets(source).as_chunks().0[(offset - start) as usize / 4]),
+        };
+        let (mut next, mut value) = (0, 0);
+        loop {
+            let step = program[next];
+            next += 1;
+            match step.code {
+                WORD_AT => value = word(step.k),
+                EQUAL => next += usize::from(if value == step.k { step.jt } else { step.jf }),
+                _ => return step.k == DROP.k,
+            }
+        }
+    }
+
+    #[test]
+    fn the_filter_of_a_full_bridge_fits_and_drops_only_its_unmarked_sources() {
+        let addresses = |number: u32| {
+            let six = Ipv6Addr::from_bits((0xfd00 << 112) + u128::from(number));
+            [IpAddr::from(Ipv4Addr::from_bits(number)), six.into()]
+        };
+        let sources = BTreeSet::from_iter((0..2048).step_by(2).flat_map(addresses));
+        let program = arriving_from(&sources);
+        assert!(program.len() <= 4096);
+        for source in (0..2050).flat_map(addresses) {
+            assert_eq!(drops(&program, 0, source), sources.contains(&source));
+            assert!(!drops(&program, MARK_ARRIVED, source));
+        }
+        assert!(!drops(&program, 0, "fe80::2".parse().unwrap()));
+    }
+}

@@ -241,7 +241,7 @@ fn host(status: &Status) -> String {
         let addresses = spaced(&peer.snat_addresses);
         row(
             "SNAT",
-            format!("{addresses}, as which remote backends see VIPs' clients"),
+            format!("{addresses}, as which remote backends see containers"),
         );
     }
 

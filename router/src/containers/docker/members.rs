@@ -1,12 +1,13 @@
 //! Tells `weft-docker` who is on the networks of the local containers that have several, so that it
-//! can route each member through the right interface.
+//! can route each member through the right interface, and which of them are backends.
 //!
 //! The plugin always has one call waiting, which is answered when the members change. From the
 //! answer it also learns that the router has restarted.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
-use weft_api::{DockerMembers, NetworkMembers, Registration};
+use weft_api::{DockerMembers, NetworkMembers, Registration, ReplyRoute};
 
 use crate::containers::Containers;
 use crate::containers::index::{Difference, NameIndex};
@@ -21,6 +22,7 @@ pub(crate) struct MemberFeed {
     networks: BTreeSet<String>,
     /// Whether one of them may be shared, so that the members of all shared ones count.
     has_shared: bool,
+    published: BTreeMap<IpAddr, ReplyRoute>,
 }
 
 impl MemberFeed {
@@ -54,6 +56,14 @@ impl MemberFeed {
         }
     }
 
+    /// Sets the addresses of the Docker containers to which `weft publish` forwards.
+    pub(crate) fn set_published(&mut self, published: &BTreeMap<IpAddr, ReplyRoute>) {
+        if self.published != *published {
+            self.published.clone_from(published);
+            self.version = self.version.wrapping_add(1);
+        }
+    }
+
     fn covers(&self, registration: &Registration) -> bool {
         let network = registration.network.as_ref();
         network.is_some_and(|name| self.networks.contains(name))
@@ -72,6 +82,7 @@ impl MemberFeed {
             run: self.run,
             version: self.version,
             is_complete: self.is_complete,
+            published: self.published.clone(),
             ..DockerMembers::default()
         };
         if self.networks.is_empty() {

@@ -517,6 +517,19 @@ fn entries_that_are_bound_to_a_peer_keep_their_meaning() {
 }
 
 #[test]
+fn the_networks_of_a_host_keep_their_meaning() {
+    let mut golden = Golden::parse(include_str!(
+        "../../../../tests/golden/0.4/entries/host-networks.txt"
+    ));
+    let networks = HostNetworks {
+        local: [parse("192.0.2.1/32")].into(),
+        links: [parse("10.0.0.0/24")].into(),
+    };
+    golden.entry("host-networks", &(), &networks);
+    golden.finish();
+}
+
+#[test]
 fn egress_through_a_host_keeps_its_meaning() {
     let mut golden = Golden::parse(HOST_EGRESS);
     golden.entry(

@@ -71,11 +71,17 @@ fn all_containers_of_a_name_share_a_published_address_by_tcp_and_udp_and_both_ve
                 (0..3).try_for_each(|_| wait_greeting(inside, at, |_| true).map(drop))?;
             }
         }
+        for (at, client) in ports.into_iter().zip([
+            IpAddr::from(site.outside.address()),
+            "2001:db8:1::4".parse()?,
+        ]) {
+            for host in &site.hosts {
+                wait_greeting(site.outside.netns(), at, |said| {
+                    said.server.ends_with(host.name()) && said.client == client
+                })?;
+            }
+        }
         let owner = &site.hosts[site.owner(SOON)?];
-        let is_near = |said: &Greeting| said.server.ends_with(owner.name());
-        ensure!(
-            wait_greeting(site.outside.netns(), INGRESS, is_near)?.client == site.outside.address()
-        );
         let listed: Value =
             serde_json::from_str(&site.hosts[2].expect(&["publish", "-o", "json"])?)?;
         let first = json!({
@@ -249,21 +255,21 @@ fn a_local_address_goes_to_a_host_with_a_container_and_udp_follows_it() -> Resul
 }
 
 #[test]
-fn with_local_every_client_is_seen_and_without_it_the_owner_outlasts_its_backend() -> Result<()> {
+fn with_local_only_the_owner_serves_and_without_it_the_owner_outlasts_its_backend() -> Result<()> {
     scenario(|fabric| {
         let (site, owner) = published(fabric, 2, None)?;
         let outside = site.outside.netns();
-        let client = IpAddr::from(site.outside.address());
-        let sees_client =
-            || anyhow::Ok(visit(outside, INGRESS)?.is_ok_and(|said| said.client == client));
-        wait_greeting(outside, INGRESS, |said| said.client != client)?;
+        let is_near = |said: &Greeting| said.server.ends_with(site.hosts[owner].name());
+        let is_far = |said: &Greeting| !is_near(said) && said.client == site.outside.address();
+        wait_greeting(outside, INGRESS, is_far)?;
         site.hosts[owner].expect(&[&PUBLISH[..], &["--local"]].concat())?;
-        let all_see_it = || (0..10).try_fold(true, |all, _| anyhow::Ok(all && sees_client()?));
-        deadline::until_true("ten backends in a row see the client", SOON, all_see_it)?;
+        let serves = || anyhow::Ok(visit(outside, INGRESS)?.is_ok_and(|said| is_near(&said)));
+        let serves_all = || (0..10).try_fold(true, |all, _| anyhow::Ok(all && serves()?));
+        deadline::until_true("the owner serves ten clients in a row", SOON, serves_all)?;
 
         site.hosts[owner].expect(&PUBLISH)?;
         site.hosts[owner].expect(&["detach", site.container(owner).netns().name()])?;
-        wait_greeting(outside, INGRESS, |said| said.client != client)?;
+        wait_greeting(outside, INGRESS, is_far)?;
         site.stays_on(owner, 3 * SECOND)
     })
 }

@@ -154,8 +154,7 @@ impl Model {
         let own = own_addresses(self.backend_host);
         for version in 0..2 {
             let real: IpAddr = VISITOR[version].parse()?;
-            let is_right =
-                |said: &Greeting| said.server == name && (said.client == real) == leaves_by_server;
+            let is_right = |said: &Greeting| said.server == name && said.client == real;
             let is_expected = |is_open: bool, said: std::io::Result<Greeting>| match said {
                 Ok(said) => is_open && is_right(&said),
                 Err(_) => !is_open,

@@ -1,7 +1,9 @@
-//! The SNAT address, with which a candidate forwards a VIP's clients to other hosts.
+//! The source that a backend on another host sees: an external client's own address, and for a
+//! container the SNAT address of the candidate.
 //!
 //! ```text
 //!   outside ── LAN ── host1 ── mesh ── host2 ── web
+//!                       └── front
 //! ```
 
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
@@ -9,10 +11,10 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use weft_tests::policies::file::apply;
-use weft_tests::problems::{Code, wait_ended, wait_problem};
+use weft_tests::problems::{Code, wait_problem};
 use weft_tests::{Container, Fabric, Host, deadline, host, scenario};
 
-use super::visits::{Greeter, wait_greeting};
+use super::visits::{Greeter, PORT, visit, wait_greeting};
 use super::{SOON, VIP};
 
 const SHORTLY: Duration = Duration::from_millis(300);
@@ -23,6 +25,7 @@ struct Lab {
     hosts: Vec<Host>,
     outside: Host,
     web: (Container, Greeter),
+    front: Container,
 }
 
 impl Lab {
@@ -33,28 +36,39 @@ impl Lab {
         let mut web = fabric.container("web")?;
         let greeter = Greeter::start(web.netns(), "web")?;
         hosts[1].attach_with(&mut web, &[&["--name", "web"], web_flags].concat())?;
+        let mut front = fabric.container("front")?;
+        let mut flags = vec!["--name", "front"];
+        if range == "none" {
+            hosts[0].expect(&["expose", "10.5.0.1/24"])?;
+            flags.extend(["--address", "10.5.0.2/24"]);
+        }
+        hosts[0].attach_with(&mut front, &flags)?;
         Ok(Self {
+            front,
             hosts,
             outside,
             web: (web, greeter),
         })
     }
 
-    fn admit(&self, fabric: &Fabric, blocks: &[&str]) -> Result<()> {
-        let blocks = blocks
-            .iter()
-            .map(|block| format!("{{ipBlock: {{cidr: {block}}}}}"));
-        let policy = format!(
-            "{{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {{name: web}},
-              spec: {{podSelector: {{}}, ingress: [{{from: [{}]}}]}}}}",
-            Vec::from_iter(blocks).join(", ")
-        );
-        apply(fabric, &self.hosts[0], &policy).map(drop)
+    /// Admits only the LAN and containers.
+    fn admit(&self, fabric: &Fabric) -> Result<()> {
+        let policy =
+            "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: web},
+            spec: {podSelector: {}, ingress: [{from: [{podSelector: {}},
+              {ipBlock: {cidr: 10.99.1.0/24}}]}]}}";
+        apply(fabric, &self.hosts[0], policy).map(drop)
     }
 
-    /// Returns the source address that the backend sees for a client on the LAN.
+    /// Returns the source address that the backend sees for `front`.
     fn source(&self) -> Result<IpAddr> {
-        Ok(wait_greeting(self.outside.netns(), INGRESS, |_| true)?.client)
+        Ok(wait_greeting(self.front.netns(), INGRESS, |_| true)?.client)
+    }
+
+    /// Waits until the backend sees the client on the LAN with this address.
+    fn wait_outside_as(&self, address: impl Into<IpAddr>) -> Result<()> {
+        let address = address.into();
+        wait_greeting(self.outside.netns(), INGRESS, |said| said.client == address).map(drop)
     }
 
     fn bridge_has(&self, address: IpAddr) -> Result<bool> {
@@ -71,8 +85,9 @@ impl Lab {
 fn the_snat_address_outlasts_a_restart_and_ends_with_the_vip() -> Result<()> {
     scenario(|fabric| {
         let mut lab = Lab::new(fabric, "10.32.0.0/12", &[])?;
-        lab.admit(fabric, &["10.99.1.0/24"])?;
+        lab.admit(fabric)?;
         lab.hosts[0].expect(&PUBLISH)?;
+        lab.wait_outside_as(lab.outside.address())?;
         let source = lab.source()?;
         let own = lab.hosts[0].status()?["peer"]["bridge_addresses"].clone();
         ensure!(own.as_array().is_some_and(|all| all.len() == 1) && own[0] != source.to_string());
@@ -114,7 +129,7 @@ fn the_snat_address_outlasts_a_restart_and_ends_with_the_vip() -> Result<()> {
         let source = lab.source()?;
         lab.hosts[0].expect(&["publish", "--remove", PUBLISH[1]])?;
         deadline::until_true("the address is free again", SOON, || {
-            Ok(!lab.bridge_has(source)? && lab.used()? == Some(1))
+            Ok(!lab.bridge_has(source)? && lab.used()? == Some(2))
         })
         .map(drop)
     })
@@ -127,47 +142,57 @@ fn a_vip_works_in_a_full_range_and_takes_a_free_address_only_for_policies() -> R
         for host in &lab.hosts {
             host.expect(&["expose"])?;
         }
-        for id in ["a", "b", "c"] {
+        for id in ["a", "b"] {
             lab.hosts[0].allocated(id)?;
         }
         lab.hosts[0].expect(&PUBLISH)?;
         let bridge = lab.source()?;
 
-        lab.admit(fabric, &["10.99.1.0/24"])?;
-        let problem = wait_problem(&lab.hosts[0], Code::VipWithoutBackend)?;
-        ensure!(problem.is_error() && problem.remedy.to_string().contains("free an address"));
+        lab.admit(fabric)?;
+        lab.wait_outside_as(lab.outside.address())?;
         lab.hosts[0].expect(&["ipam", "release", "--id", "a"])?;
-        wait_ended(&lab.hosts[0], Code::VipWithoutBackend)?;
-        ensure!(lab.source()? != bridge);
+        wait_greeting(lab.front.netns(), INGRESS, |said| said.client != bridge).map(drop)
+    })
+}
+
+#[test]
+fn without_ipam_a_container_gets_the_bridge_address_and_policies_judge_an_external_client()
+-> Result<()> {
+    scenario(|fabric| {
+        let lab = Lab::new(fabric, "none", &["--address", "10.5.0.9/24"])?;
+        lab.hosts[0].expect(&PUBLISH)?;
+        ensure!(lab.source()? == IpAddr::from([10, 5, 0, 1]));
+
+        // The backend's host has no address, and so cannot be its gateway.
+        lab.admit(fabric)?;
+        lab.wait_outside_as(weft_api::DNS_ADDRESS)?;
+        let problem = wait_problem(&lab.hosts[1], Code::VipHidesClient)?;
+        ensure!(problem.message.contains("web has no default route"));
+        lab.hosts[1].expect(&["expose", "10.5.0.3/24"])?;
+        lab.wait_outside_as(lab.outside.address())
+    })
+}
+
+#[test]
+fn a_backend_gets_no_external_access_by_its_return_path() -> Result<()> {
+    scenario(|fabric| {
+        let lab = Lab::new(fabric, "10.32.0.0/12", &[])?;
+        let neighbour = fabric.host("neighbour")?;
+        lab.hosts[0].expect(&PUBLISH)?;
+        lab.wait_outside_as(lab.outside.address())?;
+        ensure!(visit(lab.web.0.netns(), (neighbour.address(), PORT))?.is_err());
+        let is_dropped =
+            |status: &serde_json::Value| status["drops"]["no-external-access"].as_u64() > Some(0);
+        lab.hosts[1].wait_status("the attempt is dropped", SOON, is_dropped)?;
         Ok(())
     })
 }
 
 #[test]
-fn without_ipam_a_policy_admits_the_bridge_address_as_the_remedy_says() -> Result<()> {
-    scenario(|fabric| {
-        let lab = Lab::new(fabric, "none", &["--address", "10.5.0.9/24"])?;
-        lab.hosts[0].expect(&["expose", "10.5.0.1/24"])?;
-        lab.hosts[0].expect(&PUBLISH)?;
-        ensure!(lab.source()? == IpAddr::from([10, 5, 0, 1]));
-
-        lab.admit(fabric, &["10.99.1.0/24"])?;
-        let problem = wait_problem(&lab.hosts[0], Code::VipWithoutBackend)?;
-        ensure!(
-            problem.remedy.to_string().contains("admit 10.5.0.1 "),
-            "{problem:?}"
-        );
-        lab.admit(fabric, &["10.99.1.0/24", "10.5.0.1/32"])?;
-        wait_ended(&lab.hosts[0], Code::VipWithoutBackend)?;
-        lab.source().map(drop)
-    })
-}
-
-#[test]
-fn two_clusters_on_a_host_each_use_their_own_snat_address() -> Result<()> {
+fn two_clusters_on_a_host_each_use_their_own_snat_address_and_return_path() -> Result<()> {
     scenario(|fabric| {
         let lab = Lab::new(fabric, "10.32.0.0/12", &[])?;
-        lab.admit(fabric, &["10.99.1.0/24"])?;
+        lab.admit(fabric)?;
         lab.hosts[0].expect(&PUBLISH)?;
         let source = lab.source()?;
 
@@ -184,12 +209,12 @@ fn two_clusters_on_a_host_each_use_their_own_snat_address() -> Result<()> {
         others[1].attach_with(&mut shop, &["--name", "shop"])?;
         others[0].expect(&["publish", "10.99.1.51:443", "shop:8443"])?;
 
-        for client in [&lab.outside, &lab.hosts[0]] {
-            let seen = wait_greeting(client.netns(), ([10, 99, 1, 51], 443), |_| true)?.client;
-            ensure!(seen != source, "{seen}");
-            let seen = wait_greeting(client.netns(), INGRESS, |_| true)?.client;
-            ensure!(seen == source, "{seen}");
-        }
+        let other = SocketAddr::from(([10, 99, 1, 51], 443));
+        wait_greeting(lab.outside.netns(), other, |said| {
+            said.server == "shop" && said.client == lab.outside.address()
+        })?;
+        lab.wait_outside_as(lab.outside.address())?;
+        ensure!(lab.source()? == source);
         Ok(())
     })
 }

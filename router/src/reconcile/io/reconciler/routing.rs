@@ -18,9 +18,9 @@ pub(super) async fn observe(
     changed: &Changed,
     status: &mut KernelStatus,
 ) -> bool {
-    let has_other_ports = changed.settings && fastpath.firewall.update_ephemeral_ports();
+    let has_other_settings = changed.settings && fastpath.firewall.update_host_settings();
     if !is_due(changed) {
-        return has_other_ports;
+        return has_other_settings;
     }
     if changed.routes {
         fastpath.subnets.routes_changed();
@@ -32,7 +32,7 @@ pub(super) async fn observe(
     status.problems.set(Component::SubnetGuard, result.err());
     status.reach = routing.reach(subnets);
     status.on_link = subnets.on_link(routing);
-    has_other_ports || *routing != before
+    has_other_settings || *routing != before
 }
 
 /// Writes the *guard*: routes and routing rules that keep packets for remote subnets in the overlay

@@ -1,0 +1,68 @@
+//! Gives a backend's datagrams from a published port that public port, as the inverse of the DNAT.
+//!
+//! A game's server list or a SIP registrar learns from a datagram's source where to reach its
+//! sender. The ordinary masquerade would choose an ephemeral port.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use weft_nftables::field::TH_SPORT;
+use weft_nftables::protocol::UDP;
+use weft_nftables::{Chain, Rule, RuleBuilder, Set, Table, status};
+
+use super::{DesiredVips, dispatch};
+use crate::names::{BridgeName, GROUP};
+use crate::pipeline::{MarkExt as _, route_marks_of};
+
+const SENDERS: &str = "senders";
+const BRIDGES: &str = "bridges";
+
+/// The backends of one UDP frontend whose external traffic leaves with the frontend's address.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Senders {
+    /// Their port for the first of the frontend.
+    pub port: u16,
+    /// The source addresses of their packets.
+    pub addresses: BTreeSet<IpAddr>,
+}
+
+/// Adds the chains and sets. Returns the rule of `postrouting` that leads there.
+pub(super) fn add_to(table: &mut Table, vips: &DesiredVips, bridge: &BridgeName) -> Option<Rule> {
+    if vips.senders.is_empty() {
+        return None;
+    }
+    let exceptions = [
+        Rule::new("to another published port").ct_status(status::DNAT),
+        Rule::new("to a routed subnet").mark_prefix(route_marks_of(bridge)),
+        Rule::new("to a container").oifname_in(BRIDGES),
+    ];
+    let mut rules = Vec::from(exceptions.map(RuleBuilder::return_));
+    for (frontend, senders) in &vips.senders {
+        let ip = frontend.address.version();
+        let name = format!("from-{}", dispatch::chain_name(*frontend));
+        let last = senders.port.saturating_add(frontend.last - frontend.first);
+        let rule = Rule::new("from a published port")
+            .nfproto(ip)
+            .l4proto(UDP)
+            .between(TH_SPORT, senders.port, last)
+            .ip_saddr_in(ip, &name);
+        if senders.port == frontend.first {
+            // The kernel keeps the port, unless a replica uses it towards the same peer.
+            rules.push(rule.masquerade_to_ports(frontend.first, u16::MAX, false));
+        } else {
+            // nftables cannot add, so each port has a rule.
+            let pairs = (senders.port..=last).zip(frontend.first..=frontend.last);
+            let shifted = pairs.map(|(own, public)| {
+                let rule = Rule::new("to its public port").l4proto(UDP).sport(own);
+                rule.masquerade_to_ports(public, public, false)
+            });
+            table.add_chain(&name, Chain::regular(Vec::from_iter(shifted)));
+            rules.push(rule.goto(&name));
+        }
+        table.add_set(name, Set::addresses(ip, &senders.addresses));
+    }
+    table.add_set(BRIDGES, Set::interfaces(&vips.other_bridges));
+    table.add_chain(SENDERS, Chain::regular(rules));
+    let leaving = Rule::new("a datagram that leaves").l4proto(UDP);
+    Some(leaving.oifgroup_not(GROUP).goto(SENDERS))
+}
