@@ -4,7 +4,8 @@
 //! hosts have a firewall like ufw's. Some containers have their own DNS server, MAC address,
 //! routing rules or firewall.
 //!
-//! It does not compare TTLs, the order of addresses, or the names of interfaces.
+//! It does not compare TTLs, the order of addresses, or the names of interfaces. Between two shared
+//! networks, which bridges keep apart, it checks only that TCP connects.
 //!
 //! ```text
 //!   oracle: all containers, on bridges          host1 ── Weft ── host2: each has some of them
@@ -448,11 +449,10 @@ impl Lab {
                     "in {}, Weft allows {more:?} and denies {fewer:?}",
                     version(Ipv4Addr::new(10, 32, 0, 0))
                 );
-                for (cell, source) in weft.sources(reached, version)? {
-                    let is_right = sources
-                        .get(&cell)
-                        .is_none_or(|expected| source == *expected);
-                    ensure!(is_right, "{cell:?} sees {source:?}");
+                let mut as_on_bridges = reached.clone();
+                as_on_bridges.retain(|cell| sources.contains_key(cell));
+                for (cell, source) in weft.sources(&as_on_bridges, version)? {
+                    ensure!(source == sources[&cell], "{cell:?} sees {source:?}");
                 }
             }
             self.compare_ports(all, &bridge, &weft)?;
