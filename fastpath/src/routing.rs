@@ -4,7 +4,6 @@
 //! All have the protocol `kernel`, because systemd-networkd deletes those of every other. So an
 //! [`Owner`] recognises its own by their table or their metric.
 
-#[expect(clippy::wildcard_enum_match_arm, reason = "newer kernels send more")]
 pub(crate) mod io;
 
 use std::cmp::Reverse;
@@ -13,13 +12,11 @@ use std::fmt;
 use std::net::IpAddr;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+pub(crate) use weft_routing::{Action, LOCAL_TABLE, MAIN_TABLE, RoutingRule};
 
 use crate::pipeline::{BRIDGE_BITS, RULE_LEAKS, RULE_MARKED};
 use crate::tracked::{Object, Tracked};
 
-/// The kernel's tables for ordinary routes, and for the host's own addresses.
-pub(crate) const MAIN_TABLE: u32 = 254;
-pub(crate) const LOCAL_TABLE: u32 = 255;
 /// The metric that the kernel gives to an IPv6 route without one.
 const DEFAULT_METRIC6: u32 = 1024;
 
@@ -45,63 +42,6 @@ pub(crate) enum Target {
     Unreachable,
     /// Somewhere that Weft never routes to.
     Other,
-}
-
-/// A routing rule.
-#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct RoutingRule {
-    pub(crate) action: Action,
-    pub(crate) priority: u32,
-    pub(crate) is_ipv4: bool,
-    /// The table that it names. A rule of Weft does so even if it looks up none or the main one,
-    /// to show whose it is.
-    pub(crate) table: u32,
-    pub(crate) from: Option<IpNet>,
-    pub(crate) to: Option<IpNet>,
-    pub(crate) interface: Option<String>,
-    pub(crate) mark: Option<u32>,
-    pub(crate) mask: Option<u32>,
-    pub(crate) protocol: Option<u8>,
-    pub(crate) source_port: Option<u16>,
-    pub(crate) destination_port: Option<u16>,
-    pub(crate) is_for_vrfs: bool,
-    pub(crate) is_inverted: bool,
-    /// Whether neither Weft nor the kernel has added it.
-    pub(crate) is_foreign: bool,
-}
-
-/// What a rule does. Rules are added in this order, so a lookup never lacks its exceptions.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Action {
-    #[default]
-    Nop,
-    Goto(u32),
-    /// Takes a route of the main table if its prefix is longer than this.
-    MainIfLonger(u32),
-    /// Takes a route of the main table if its interface is in a link group, as Weft's are.
-    MainIfGrouped,
-    Lookup,
-}
-
-impl RoutingRule {
-    /// Whether it is the rule that the kernel adds with the first VRF.
-    pub(crate) fn looks_up_vrfs(&self) -> bool {
-        self.is_for_vrfs && self.action == Action::Lookup
-    }
-
-    /// Whether it looks a table up for ordinary packets to one of these networks, as the rule of a
-    /// VPN does. A rule that names such a network, or a part of it, is meant for that network.
-    pub(crate) fn is_catch_all(&self, mut networks: impl Iterator<Item = IpNet>) -> bool {
-        // wg-quick selects with `not fwmark`, and other VPNs with `fwmark 0/<mask>`.
-        let is_for_some = self.from.is_some()
-            || self.interface.as_deref().is_some_and(|name| name != "lo")
-            || self.mark.is_some_and(|mark| mark != 0)
-            || self.protocol.is_some()
-            || self.is_for_vrfs;
-        let is_wider = |to: IpNet| networks.any(|network| to.contains(&network) && to != network);
-        !matches!(self.action, Action::Nop | Action::Goto(_))
-            && (self.is_inverted || (!is_for_some && self.to.is_none_or(is_wider)))
-    }
 }
 
 /// A route or a routing rule.
@@ -252,31 +192,5 @@ impl fmt::Display for Route {
             write!(f, " in table {}", self.table)?;
         }
         Ok(())
-    }
-}
-
-impl fmt::Display for RoutingRule {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let version = if self.is_ipv4 { 4 } else { 6 };
-        write!(f, "IPv{version} routing rule {}:", self.priority)?;
-        let selectors = [
-            self.from.map(|from| format!("from {from}")),
-            self.to.map(|to| format!("to {to}")),
-            self.mark.map(|mark| format!("fwmark {mark:#x}")),
-            self.interface.as_ref().map(|name| format!("iif {name}")),
-            self.protocol.map(|number| format!("ipproto {number}")),
-            self.source_port.map(|port| format!("sport {port}")),
-            self.destination_port.map(|port| format!("dport {port}")),
-            self.is_for_vrfs.then(|| "l3mdev".to_owned()),
-        ];
-        for selector in selectors.into_iter().flatten() {
-            write!(f, " {selector}")?;
-        }
-        match self.action {
-            Action::Nop => write!(f, " nop"),
-            Action::Goto(priority) => write!(f, " goto {priority}"),
-            Action::MainIfLonger(_) | Action::MainIfGrouped => write!(f, " lookup main"),
-            Action::Lookup => write!(f, " lookup {}", self.table),
-        }
     }
 }

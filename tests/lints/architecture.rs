@@ -206,7 +206,13 @@ fn crates_depend_only_on_the_allowed_crates() -> Result<()> {
         ("weft-schema", &[]),
         (
             "weft-fastpath",
-            &["weft-mac", "weft-nftables", "weft-policy", "weft-problem"],
+            &[
+                "weft-mac",
+                "weft-nftables",
+                "weft-policy",
+                "weft-problem",
+                "weft-routing",
+            ],
         ),
         ("weft-api", &["weft-policy", "weft-problem"]),
         ("weft-connectivity", &["weft-api", "weft-program"]),

@@ -167,8 +167,8 @@ impl RoutingRule {
         ];
         let mut attributes = Vec::from_iter(attributes.into_iter().flatten());
 
-        // A rule that looks the main table up, or is for VRFs, cannot have its owner's table. It has
-        // the number as a link group to suppress, in which there is no link.
+        // A rule that looks the main table up, or is for VRFs, cannot have its owner's table. It
+        // has the number as a link group to suppress, in which there is no link.
         let as_group = RuleAttribute::SuppressIfGroup(self.table);
         let main = RuleAttribute::Table(MAIN_TABLE);
         match self.action {

@@ -1,27 +1,16 @@
 //! Reads and writes Weft's routes and routing rules.
 
-use std::net::IpAddr;
-
-use ipnet::IpNet;
 use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
-use netlink_packet_route::route::{
-    RouteAddress, RouteAttribute, RouteFlags, RouteMessage, RouteProtocol, RouteScope, RouteType,
-};
-use netlink_packet_route::rule::{
-    RuleAction, RuleAttribute, RuleFlags, RuleMessage, RulePortRange,
-};
+use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteProtocol};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
+use weft_routing::RouteKind;
 
-use super::{Action, MAIN_TABLE, Owner, Route, Routing, RoutingRule, Target};
+use super::{LOCAL_TABLE, MAIN_TABLE, Owner, Route, Routing, RoutingRule, Target};
 use crate::error::Error;
 use crate::io::netlink::{Kernel, all, ask};
-use crate::io::routes::{destination, interface};
 use crate::io::sys;
 use crate::names::BridgeName;
 use crate::tracked::{Step, Tracked};
-
-/// The link group of an interface that nobody has put into one.
-const DEFAULT_GROUP: u32 = 0;
 
 /// The routes and routing rules of one owner.
 pub(crate) struct RouteSet {
@@ -149,7 +138,7 @@ pub(crate) async fn rules(kernel: &Kernel) -> Result<Vec<RoutingRule>, Error> {
             found => {
                 // For a family that it lacks, the kernel dumps the rules of all others.
                 let of_family = found?.into_iter().filter(|one| one.header.family == family);
-                rules.extend(of_family.map(|message| read_rule(&message)));
+                rules.extend(of_family.map(|message| RoutingRule::decode(&message)));
             }
         }
     }
@@ -179,44 +168,28 @@ async fn add_route(
     bridge: Option<u32>,
     flags: u16,
 ) -> Result<(), Error> {
-    let mut message = route_key(route);
-    message.header.scope = RouteScope::Universe;
-    let attributes = &mut message.attributes;
-    message.header.kind = match route.target {
-        Target::Via(next_hop) => {
-            message.header.flags = RouteFlags::OnLink;
-            attributes.push(RouteAttribute::Gateway(next_hop.into()));
-            RouteType::Unicast
-        }
-        Target::Bridge(source) => {
-            attributes.extend(source.map(|source| RouteAttribute::PrefSource(source.into())));
-            RouteType::Unicast
-        }
-        Target::Throw => RouteType::Throw,
-        Target::BlackHole => RouteType::BlackHole,
-        Target::Unreachable | Target::Other => RouteType::Unreachable,
-    };
-    if message.header.kind == RouteType::Unicast {
+    let mut added = to_kernel(route);
+    if added.kind == RouteKind::Unicast {
         let missing = std::io::Error::from_raw_os_error(libc::ENODEV);
         let index = bridge.ok_or_else(|| Error::kernel(route.to_string(), "add", &missing))?;
-        attributes.push(RouteAttribute::Oif(index));
+        added.ifindex = Some(index);
     }
-    let request = RouteNetlinkMessage::NewRoute(message);
+    let request = RouteNetlinkMessage::NewRoute(added.encode());
     let request = kernel.send(request, flags | NLM_F_CREATE | NLM_F_ACK);
     ask(&route.to_string(), "add", request).await.map(drop)
 }
 
 async fn add_rule(kernel: &Kernel, rule: &RoutingRule) -> Result<(), Error> {
-    let request = RouteNetlinkMessage::NewRule(rule_message(rule));
+    let request = RouteNetlinkMessage::NewRule(rule.encode());
     let request = kernel.send(request, NLM_F_CREATE | NLM_F_ACK);
     ask(&rule.to_string(), "add", request).await.map(drop)
 }
 
 async fn remove(kernel: &Kernel, object: &Routing) -> Result<(), Error> {
     let request = match object {
-        Routing::Route(route) => RouteNetlinkMessage::DelRoute(route_key(*route)),
+        Routing::Route(route) => RouteNetlinkMessage::DelRoute(to_kernel(*route).encode_key()),
         Routing::Rule(rule) | Routing::Misplaced(rule) => {
-            RouteNetlinkMessage::DelRule(rule_message(rule))
+            RouteNetlinkMessage::DelRule(rule.encode())
         }
     };
     match ask(
@@ -232,158 +205,42 @@ async fn remove(kernel: &Kernel, object: &Routing) -> Result<(), Error> {
     }
 }
 
-fn family(is_ipv4: bool) -> AddressFamily {
-    if is_ipv4 {
-        AddressFamily::Inet
-    } else {
-        AddressFamily::Inet6
+/// Returns a route as the kernel has it, but without the ifindex of the bridge.
+fn to_kernel(route: Route) -> weft_routing::Route {
+    let (kind, gateway, source) = match route.target {
+        Target::Via(next_hop) => (RouteKind::Unicast, Some(next_hop), None),
+        Target::Bridge(source) => (RouteKind::Unicast, None, source),
+        Target::Throw => (RouteKind::Throw, None, None),
+        Target::BlackHole => (RouteKind::BlackHole, None, None),
+        Target::Unreachable | Target::Other => (RouteKind::Unreachable, None, None),
+    };
+    weft_routing::Route {
+        table: route.table,
+        destination: route.destination,
+        metric: route.metric,
+        kind,
+        gateway,
+        source,
+        ..weft_routing::Route::default()
     }
-}
-
-/// Returns a message that matches our route with this key, wherever it leads.
-fn route_key(route: Route) -> RouteMessage {
-    let mut message = RouteMessage::default();
-    message.header.address_family = family(route.destination.addr().is_ipv4());
-    message.header.destination_prefix_length = route.destination.prefix_len();
-    message.header.protocol = RouteProtocol::Kernel;
-    message.header.scope = RouteScope::Nowhere;
-    message.attributes = vec![
-        RouteAttribute::Table(route.table),
-        RouteAttribute::Destination(route.destination.network().into()),
-        RouteAttribute::Priority(route.metric),
-    ];
-    message
 }
 
 /// Reads a route, if it is one of this table.
 fn read_route(message: &RouteMessage, table: u32, bridge: Option<u32>) -> Option<Route> {
-    let ip = |address: &RouteAddress| match address {
-        RouteAddress::Inet(address) => Some(IpAddr::V4(*address)),
-        RouteAddress::Inet6(address) => Some(IpAddr::V6(*address)),
-        _ => None,
+    let route = weft_routing::Route::decode(message)?;
+    let target = match route.kind {
+        RouteKind::Throw => Target::Throw,
+        RouteKind::BlackHole => Target::BlackHole,
+        RouteKind::Unreachable => Target::Unreachable,
+        RouteKind::Unicast if bridge.is_some() && route.ifindex == bridge => route
+            .gateway
+            .map_or(Target::Bridge(route.source), Target::Via),
+        RouteKind::Unicast | RouteKind::Other => Target::Other,
     };
-    let mut metric = 0;
-    let mut next_hop = None;
-    let mut source = None;
-    for attribute in &message.attributes {
-        match attribute {
-            RouteAttribute::Table(other) if *other != table => return None,
-            RouteAttribute::Priority(priority) => metric = *priority,
-            RouteAttribute::Gateway(address) => next_hop = ip(address),
-            RouteAttribute::PrefSource(address) => source = ip(address),
-            _ => {}
-        }
-    }
-    let target = match message.header.kind {
-        RouteType::Throw => Target::Throw,
-        RouteType::BlackHole => Target::BlackHole,
-        RouteType::Unreachable => Target::Unreachable,
-        RouteType::Unicast if bridge.is_some() && interface(message) == bridge => {
-            next_hop.map_or(Target::Bridge(source), Target::Via)
-        }
-        _ => Target::Other,
-    };
-    Some(Route {
+    (route.table == table && table != LOCAL_TABLE).then_some(Route {
         table,
-        destination: destination(message)?,
-        metric,
+        destination: route.destination,
+        metric: route.metric,
         target,
     })
-}
-
-fn read_rule(message: &RuleMessage) -> RoutingRule {
-    let header = &message.header;
-    let network = |address: &IpAddr, length| IpNet::new(*address, length).ok();
-    let mut rule = RoutingRule {
-        is_ipv4: header.family == AddressFamily::Inet,
-        is_inverted: header.flags.contains(RuleFlags::Invert),
-        is_foreign: true,
-        ..RoutingRule::default()
-    };
-    if header.action == RuleAction::ToTable {
-        rule.action = Action::Lookup;
-    }
-    let mut group = None;
-    for attribute in &message.attributes {
-        match attribute {
-            RuleAttribute::Goto(target) => rule.action = Action::Goto(*target),
-            // The kernel reports -1 for a rule that suppresses nothing.
-            RuleAttribute::SuppressPrefixLen(u32::MAX) => {}
-            RuleAttribute::SuppressPrefixLen(length) if rule.action == Action::Lookup => {
-                rule.action = Action::MainIfLonger(*length);
-            }
-            RuleAttribute::SuppressIfGroup(number) => group = Some(*number),
-            RuleAttribute::Table(table) => rule.table = *table,
-            RuleAttribute::Protocol(RouteProtocol::Kernel) => rule.is_foreign = false,
-            RuleAttribute::Priority(priority) => rule.priority = *priority,
-            RuleAttribute::Source(address) => rule.from = network(address, header.src_len),
-            RuleAttribute::Destination(address) => rule.to = network(address, header.dst_len),
-            RuleAttribute::IifName(name) => rule.interface = Some(name.clone()),
-            RuleAttribute::L3MDev => rule.is_for_vrfs = true,
-            RuleAttribute::FwMark(mark) => rule.mark = Some(*mark),
-            RuleAttribute::FwMask(mask) => rule.mask = Some(*mask),
-            RuleAttribute::IpProtocol(protocol) => rule.protocol = (*protocol).try_into().ok(),
-            RuleAttribute::SourcePortRange(ports) => rule.source_port = Some(ports.start),
-            RuleAttribute::DestinationPortRange(ports) => rule.destination_port = Some(ports.start),
-            _ => {}
-        }
-    }
-    if let Some(group) = group.filter(|_| !rule.is_foreign) {
-        rule.table = group;
-        if group == DEFAULT_GROUP {
-            rule.action = Action::MainIfGrouped;
-        }
-    }
-    rule
-}
-
-fn rule_message(rule: &RoutingRule) -> RuleMessage {
-    let mut message = RuleMessage::default();
-    message.header.family = family(rule.is_ipv4);
-    message.header.src_len = rule.from.map_or(0, |from| from.prefix_len());
-    message.header.dst_len = rule.to.map_or(0, |to| to.prefix_len());
-    let only = |port| RulePortRange::new(port, port);
-    let protocol = |number: u8| RuleAttribute::IpProtocol(number.into());
-    let attributes = [
-        Some(RuleAttribute::Priority(rule.priority)),
-        Some(RuleAttribute::Protocol(RouteProtocol::Kernel)),
-        rule.from.map(|from| RuleAttribute::Source(from.addr())),
-        rule.to.map(|to| RuleAttribute::Destination(to.addr())),
-        rule.interface.clone().map(RuleAttribute::IifName),
-        rule.mark.map(RuleAttribute::FwMark),
-        rule.mask.map(RuleAttribute::FwMask),
-        rule.protocol.map(protocol),
-        rule.source_port
-            .map(only)
-            .map(RuleAttribute::SourcePortRange),
-        rule.destination_port
-            .map(only)
-            .map(RuleAttribute::DestinationPortRange),
-    ];
-    let mut attributes = Vec::from_iter(attributes.into_iter().flatten());
-
-    // A rule that looks the main table up, or is for VRFs, cannot have its owner's table. It has
-    // the number as a link group to suppress, in which there is no link.
-    let as_group = RuleAttribute::SuppressIfGroup(rule.table);
-    let main = RuleAttribute::Table(MAIN_TABLE);
-    match rule.action {
-        Action::MainIfLonger(length) => {
-            attributes.extend([main, RuleAttribute::SuppressPrefixLen(length), as_group]);
-        }
-        Action::MainIfGrouped => {
-            attributes.extend([main, RuleAttribute::SuppressIfGroup(DEFAULT_GROUP)]);
-        }
-        _ if rule.is_for_vrfs => attributes.extend([RuleAttribute::L3MDev, as_group]),
-        _ => attributes.push(RuleAttribute::Table(rule.table)),
-    }
-    message.header.action = match rule.action {
-        Action::Nop => RuleAction::Nop,
-        Action::Goto(target) => {
-            attributes.push(RuleAttribute::Goto(target));
-            RuleAction::Goto
-        }
-        Action::MainIfLonger(_) | Action::MainIfGrouped | Action::Lookup => RuleAction::ToTable,
-    };
-    message.attributes = attributes;
-    message
 }
