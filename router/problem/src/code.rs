@@ -244,6 +244,9 @@ codes! {
     /// `weft-docker` cannot set up DNS in a container, which therefore does not resolve the
     /// containers of other hosts.
     DockerWithoutDns = "docker-without-dns" [],
+    /// `weft-docker` cannot set up the interfaces, the routes or the NAT in a container, which may
+    /// therefore miss some of its networks or published ports.
+    DockerSandboxFailed = "docker-sandbox-failed" [],
     /// Docker has accepted a name, alias or host name that is not a DNS name, so other hosts cannot
     /// resolve it.
     NameUnusable = "name-unusable" [],

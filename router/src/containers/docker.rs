@@ -289,7 +289,7 @@ fn sandbox_failure(heartbeat: &DockerHeartbeat, container: &Attachment) -> Optio
     let remedy = "restart the container; weft-docker must see Docker's mounts, so docker.service \
                   must have no mount namespace of its own";
     Some(Problem::warning(
-        Code::DockerOptionIgnored,
+        Code::DockerSandboxFailed,
         name,
         message,
         remedy,

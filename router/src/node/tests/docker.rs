@@ -113,7 +113,7 @@ fn an_alias_in_another_namespace_and_a_container_without_a_resolver_are_reported
     }));
     let problem = bench.assert_problem(Code::DockerWithoutDns);
     assert_eq!(problem.subject, "app.shop");
-    let problem = bench.assert_problem(Code::DockerOptionIgnored);
+    let problem = bench.assert_problem(Code::DockerSandboxFailed);
     assert!(problem.subject == "db.blog" && problem.message.ends_with("cannot add a route"));
 }
 
