@@ -89,7 +89,7 @@ pub mod vxlan;
 pub use error::Error;
 pub use firewall::boundary::{Filter, Hidden, Inbound, Outbound};
 pub use firewall::conntrack_limits::ConntrackLimits;
-pub use firewall::diagnosis::NeededTraffic;
+pub use firewall::diagnosis::{NeededTraffic, VolatileRules};
 pub use firewall::host_rules::{HostRules, LocalPorts, Masquerade, PortLimits, SpoofCheck};
 pub use firewall::io::{
     ConntrackCleaner, Filters, Firewall, ForwardChains, ForwardReport, OtherFirewalls,

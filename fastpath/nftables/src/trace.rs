@@ -8,6 +8,7 @@
 //! ruleset expressions     loads nftables chains, and interprets their rules
 //! legacy                  the same for iptables-legacy
 //! extensions              xtables matches and targets, which occur in both
+//! volatile                finds the rules that must see every packet of a flow
 //! ```
 
 mod expressions;
@@ -15,6 +16,7 @@ mod extensions;
 mod legacy;
 mod packet;
 mod ruleset;
+mod volatile;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -23,8 +25,9 @@ use std::ops::ControlFlow;
 pub use crate::hook::Hook;
 use crate::table::Family;
 pub use legacy::LegacyTable;
-pub use packet::{Interface, Packet, Transport};
+pub use packet::{Interface, Later, Packet, Transport};
 pub use ruleset::Ruleset;
+pub use volatile::{Cause, Volatile};
 
 /// The maximum depth of nested jumps. nftables itself allows 16. A deeper chain counts as
 /// accepting, because only certain drops are reported.
@@ -47,6 +50,9 @@ pub struct BaseChain {
     pub legacy: bool,
     /// The chain policy: `accept` if true, otherwise `drop`.
     pub accepts: bool,
+    /// The interface of a `netdev` chain, unless it has several. Its ingress hook counts as
+    /// [`Hook::Prerouting`], and its egress hook as [`Hook::Input`], which have their numbers.
+    pub device: Option<String>,
 }
 
 /// Where a packet is dropped or rejected.
@@ -80,6 +86,10 @@ struct Effect {
     uncertain: bool,
     /// The rule sets a mark.
     marks: bool,
+    /// One of its matches fails for certain.
+    is_mismatch: bool,
+    /// The verdict map in which the rule looks up a key that is unknown.
+    unknown_map: Option<String>,
 }
 
 impl Effect {
@@ -88,7 +98,10 @@ impl Effect {
     fn record(&mut self, matches: Option<bool>) -> ControlFlow<()> {
         match matches {
             Some(true) => {}
-            Some(false) => return ControlFlow::Break(()),
+            Some(false) => {
+                self.is_mismatch = true;
+                return ControlFlow::Break(());
+            }
             None => self.uncertain = true,
         }
         ControlFlow::Continue(())

@@ -9,6 +9,7 @@
 
 mod advice;
 mod flows;
+mod volatile;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -20,6 +21,8 @@ use weft_problem::{Code, Command, Problem, Remedy, Severity};
 
 use crate::names::BridgeName;
 pub(crate) use flows::{Flow, HostView, Route, flows};
+pub use volatile::VolatileRules;
+pub(crate) use volatile::volatile_rules;
 
 /// The traffic that the host's firewalls must allow.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 
 use super::packet::{Bytes, known, name_of, padded};
-use super::{Action, Effect, Packet, extensions};
+use super::{Action, Effect, Interface, Packet, extensions};
 use crate::table::status;
 use crate::uapi::*;
 use crate::wire::{attribute, attributes, number, text};
@@ -66,7 +66,9 @@ impl Machine<'_> {
                 return extensions::matches(&name, revision, info, self.packet);
             }
             // A single packet never exceeds a rate limit.
-            "limit" => return Some(number(data, NFTA_LIMIT_FLAGS)? & NFT_LIMIT_F_INV == 0),
+            "limit" if self.packet.later.is_none() => {
+                return Some(number(data, NFTA_LIMIT_FLAGS)? & NFT_LIMIT_F_INV == 0);
+            }
             "counter" | "log" => {}
             "reject" => self.effect.action = Some(Action::Drop),
             // These may still deliver the packet, and only certain drops are reported.
@@ -161,15 +163,16 @@ impl Machine<'_> {
     }
 
     fn lookup(&mut self, data: &[u8]) -> Option<bool> {
-        let found = (self.look_up)(
-            &text(data, NFTA_LOOKUP_SET)?,
-            self.read(number(data, NFTA_LOOKUP_SREG)?),
-        );
+        let set = text(data, NFTA_LOOKUP_SET)?;
+        let found = (self.look_up)(&set, self.read(number(data, NFTA_LOOKUP_SREG)?));
         let inverted = number(data, NFTA_LOOKUP_FLAGS).unwrap_or_default() & NFT_LOOKUP_F_INV != 0;
         match (&found, number(data, NFTA_LOOKUP_DREG)) {
             (Found::Element(data), Some(register)) => self.take(register, data),
             // The verdict map may accept the packet, so no later drop is certain.
-            (Found::Unknown, Some(NFT_REG_VERDICT)) => self.effect.action = Some(Action::Accept),
+            (Found::Unknown, Some(NFT_REG_VERDICT)) => {
+                self.effect.action = Some(Action::Accept);
+                self.effect.unknown_map = Some(set);
+            }
             (Found::Unknown, Some(register)) => self.store(register, None),
             (Found::Nothing, _) | (_, None) => {}
         }
@@ -200,7 +203,7 @@ fn word(number: u32) -> Bytes {
     known(&number.to_ne_bytes())
 }
 
-fn action(verdict: &[u8]) -> Option<Action> {
+pub(super) fn action(verdict: &[u8]) -> Option<Action> {
     match number(verdict, NFTA_VERDICT_CODE)? {
         NF_DROP => Some(Action::Drop),
         NF_ACCEPT => Some(Action::Accept),
@@ -221,8 +224,9 @@ fn meta(data: &[u8], packet: &Packet) -> Option<Bytes> {
         libc::NFT_META_L4PROTO => known(&[packet.transport as u8]),
         libc::NFT_META_MARK if !packet.marked => word(0),
         libc::NFT_META_PKTTYPE if packet.bridge.is_none() => known(&[libc::PACKET_HOST]),
-        libc::NFT_META_IIF => word(input.map_or(0, |interface| interface.index)),
-        libc::NFT_META_OIF => word(output.map_or(0, |interface| interface.index)),
+        libc::NFT_META_PKTTYPE if packet.later.is_some() => known(&[libc::PACKET_OTHERHOST]),
+        libc::NFT_META_IIF => word(input.map_or(Some(0), Interface::known_index)?),
+        libc::NFT_META_OIF => word(output.map_or(Some(0), Interface::known_index)?),
         libc::NFT_META_IIFNAME => name_of(input),
         libc::NFT_META_OIFNAME => name_of(output),
         libc::NFT_META_IIFGROUP => word(input?.group?),
@@ -236,6 +240,7 @@ fn meta(data: &[u8], packet: &Packet) -> Option<Bytes> {
 fn ct(data: &[u8], packet: &Packet) -> Option<Bytes> {
     match number(data, NFTA_CT_KEY)?.cast_signed() {
         libc::NFT_CT_STATE => Some(word(packet.state())),
+        _ if packet.later.is_some() => None,
         libc::NFT_CT_DIRECTION => Some(known(&[packet.is_reply.into()])),
         libc::NFT_CT_STATUS if !packet.is_reply => {
             Some(word(if packet.translated { status::DNAT } else { 0 }))

@@ -27,8 +27,9 @@ pub(super) fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
 /// Whether the packet matches the xtables match `name`, or `None` if that cannot be determined.
 pub(super) fn matches(name: &str, revision: u32, info: &[u8], packet: &Packet) -> Option<bool> {
     match (name, revision) {
+        ("comment", _) => Some(true),
         // A single packet never exceeds a rate limit.
-        ("comment" | "limit", _) => Some(true),
+        ("limit", _) if packet.later.is_none() => Some(true),
         ("state", 0) => Some(u32_at(info, 0)? & packet.state() != 0),
         ("conntrack", 2 | 3) => conntrack(info, packet),
         ("udp", 0) => ports(info, *info.get(8)?, packet),
@@ -85,6 +86,12 @@ fn conntrack(info: &[u8], packet: &Packet) -> Option<bool> {
     let asked = u16_at(info, CONNTRACK_MATCH_FLAGS)?;
     let inverted = u16_at(info, CONNTRACK_INVERT_FLAGS)?;
     let states = u16_at(info, CONNTRACK_STATE_MASK)?;
+    if packet.later.is_some()
+        && states & XT_CONNTRACK_DNAT != 0
+        && u32::from(states) & packet.state() == 0
+    {
+        return None;
+    }
     let is_translated = packet.translated && states & XT_CONNTRACK_DNAT != 0;
     let has_state = (is_translated || u32::from(states) & packet.state() != 0)
         != (inverted & XT_CONNTRACK_STATE != 0);
@@ -98,7 +105,8 @@ fn conntrack(info: &[u8], packet: &Packet) -> Option<bool> {
 fn ports(info: &[u8], inverted: u8, packet: &Packet) -> Option<bool> {
     let side = |side: usize| {
         let range = u16_at(info, 4 * side)?..=u16_at(info, 4 * side + 2)?;
-        Some(range.contains(&packet.ports[side]) != (inverted >> side & 1 == 1))
+        let is_within = range == (0..=u16::MAX) || range.contains(&packet.known_ports()?[side]);
+        Some(is_within != (inverted >> side & 1 == 1))
     };
     Some(side(SOURCE)? && side(DESTINATION)?)
 }
@@ -108,7 +116,8 @@ fn ports(info: &[u8], inverted: u8, packet: &Packet) -> Option<bool> {
 fn multiport(info: &[u8], packet: &Packet) -> Option<bool> {
     let [side, count] = info.first_chunk()?.map(usize::from);
     // The third value of `side` means either port.
-    let ports = packet.ports.get(side..=side).unwrap_or(&packet.ports);
+    let both = packet.known_ports()?;
+    let ports = both.get(side..=side).unwrap_or(&both);
     let mut found = false;
     for first in 0..count {
         let begins_range = *info.get(32 + first)? != 0;

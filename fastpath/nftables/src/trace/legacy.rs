@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use super::extensions::{self, u16_at, u32_at};
 use super::packet::{Bytes, name_of};
-use super::{Action, BaseChain, Effect, Hook, Packet};
+use super::{Action, BaseChain, Cause, Effect, Hook, Packet, volatile};
 use crate::table::Family;
 use crate::wire::until_zero;
 
@@ -94,6 +94,7 @@ impl LegacyTable {
                 name: BUILT_IN[number].to_owned(),
                 legacy: true,
                 accepts: u32_at(verdict, 0)?.cast_signed() != DROP,
+                device: None,
             });
         }
 
@@ -163,8 +164,6 @@ impl LegacyTable {
         let Layout {
             address_length,
             flags,
-            target_offset,
-            matches,
             ..
         } = *self.layout;
         let [flags, inverted] = *entry.get(flags..)?.first_chunk()?;
@@ -190,19 +189,31 @@ impl LegacyTable {
         let mut conditions = built_in
             .map(|(holds, bit)| Some(holds? != (inverted & bit != 0)))
             .to_vec();
-        let mut rest = entry.get(matches..usize::from(u16_at(entry, target_offset)?))?;
+        for (name, revision, info) in self.matches(entry)? {
+            conditions.push(extensions::matches(&name, revision.into(), info, packet));
+        }
+        Some(conditions)
+    }
+
+    /// Returns why the verdict of an entry can differ within a flow, if it can.
+    pub(super) fn cause(&self, entry: &[u8]) -> Option<Cause> {
+        let matches = self.matches(entry)?.into_iter().map(|(name, ..)| name);
+        let mut names = matches.chain([self.target(entry)?.0]);
+        names.find_map(|name| volatile::of_name(Some(name)))
+    }
+
+    /// Returns the name, the revision and the parameters of each of an entry's matches.
+    fn matches<'a>(&self, entry: &'a [u8]) -> Option<Vec<(String, u8, &'a [u8])>> {
+        let end = usize::from(u16_at(entry, self.layout.target_offset)?);
+        let mut rest = entry.get(self.layout.matches..end)?;
+        let mut matches = Vec::new();
         while let Some(length) = u16_at(rest, 0) {
             let ([_, _, name @ .., revision], info) = rest
                 .split_off(..usize::from(length))?
                 .split_first_chunk::<EXTENSION_HEADER>()?;
-            conditions.push(extensions::matches(
-                &until_zero(name),
-                (*revision).into(),
-                info,
-                packet,
-            ));
+            matches.push((until_zero(name), *revision, info));
         }
-        Some(conditions)
+        Some(matches)
     }
 }
 

@@ -24,7 +24,7 @@ pub enum Transport {
 /// A network interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Interface {
-    /// Its name.
+    /// Its name. With a final `*`, it stands for all interfaces whose names begin like that.
     pub name: String,
     /// Its index.
     pub index: u32,
@@ -32,7 +32,28 @@ pub struct Interface {
     pub group: Option<u32>,
 }
 
-/// The first packet of a connection, or the reply to it.
+/// What a packet carries after the start of its connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Later {
+    /// Some data.
+    Data,
+    /// Only TCP's acknowledgement.
+    Acknowledgement,
+}
+
+impl Interface {
+    pub(super) fn known_index(&self) -> Option<u32> {
+        (!self.name.ends_with('*')).then_some(self.index)
+    }
+
+    /// Whether it may be the interface with this name.
+    pub(super) fn may_be(&self, name: &str) -> bool {
+        let prefix = self.name.strip_suffix('*');
+        prefix.map_or(self.name == name, |prefix| name.starts_with(prefix))
+    }
+}
+
+/// The first packet of a connection, the reply to it, or any later one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Packet {
     /// Whether the packet is IPv6.
@@ -43,7 +64,7 @@ pub struct Packet {
     pub destination: Option<IpAddr>,
     /// The transport protocol.
     pub transport: Transport,
-    /// The source port and the destination port.
+    /// The source port and the destination port; 0 if unknown.
     pub ports: [u16; 2],
     /// The input interface; `None` for a locally generated packet.
     pub input: Option<Interface>,
@@ -54,6 +75,9 @@ pub struct Packet {
     pub bridge: Option<String>,
     /// Whether the packet is the reply to the first packet of the connection.
     pub is_reply: bool,
+    /// Set if the packet stands for all later ones of any connection. `is_reply` then says only
+    /// that the connection is established, and its direction and its NAT are unknown.
+    pub later: Option<Later>,
     /// Whether DNAT was applied to the packet's connection.
     pub translated: bool,
     /// Whether the packet passes a strict reverse-path check: the route to its source uses the
@@ -87,9 +111,19 @@ impl Packet {
         }
     }
 
-    /// Returns the TCP flags: SYN for the first packet, and SYN-ACK for the reply.
+    /// Returns the TCP flags: SYN for the first packet, SYN-ACK for the reply, and then ACK.
     pub(super) fn tcp_flags(&self) -> u8 {
-        if self.is_reply { 0x12 } else { 0x02 }
+        match self.later {
+            Some(Later::Data) => 0x18,
+            Some(Later::Acknowledgement) => 0x10,
+            None if self.is_reply => 0x12,
+            None => 0x02,
+        }
+    }
+
+    /// Returns the two ports, unless one is unknown.
+    pub(super) fn known_ports(&self) -> Option<[u16; 2]> {
+        Some(self.ports).filter(|ports| !ports.contains(&0))
     }
 
     pub(super) fn ether_type(&self) -> [u8; 2] {
@@ -136,8 +170,9 @@ impl Packet {
     pub(super) fn transport_header(&self) -> Bytes {
         // The sequence numbers and the header length lie between the ports and TCP's flags.
         let flags = (self.transport == Transport::Tcp).then(|| self.tcp_flags());
+        let bytes = |ports: [u16; 2]| known(ports.map(u16::to_be_bytes).as_flattened());
         [
-            known(self.ports.map(u16::to_be_bytes).as_flattened()),
+            self.known_ports().map_or(vec![None; 4], bytes),
             vec![None; 9],
             vec![flags],
         ]
@@ -151,7 +186,8 @@ pub(super) fn name_of(interface: Option<&Interface>) -> Bytes {
 }
 
 pub(super) fn padded(name: &str) -> Bytes {
-    let mut bytes = known(name.as_bytes());
-    bytes.resize(libc::IFNAMSIZ, Some(0));
+    let prefix = name.strip_suffix('*');
+    let mut bytes = known(prefix.unwrap_or(name).as_bytes());
+    bytes.resize(libc::IFNAMSIZ, prefix.is_none().then_some(0));
     bytes
 }

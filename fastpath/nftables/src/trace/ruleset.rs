@@ -9,11 +9,12 @@ use std::io;
 use std::sync::Arc;
 
 use super::expressions::{self, Found};
-use super::{BaseChain, Dropped, Effect, Hook, LegacyTable, Packet, Walk};
+use super::volatile::{self, Search, Traits};
+use super::{Action, BaseChain, Dropped, Effect, Hook, LegacyTable, Packet, Volatile, Walk};
 use crate::io::socket::Socket;
 use crate::table::Family;
 use crate::uapi::*;
-use crate::wire::{Attributes, attribute, number, text};
+use crate::wire::{Attributes, attribute, attributes, number, text};
 use crate::{decode, encode};
 
 /// The rules of a chain, in the kernel's encoding.
@@ -50,7 +51,13 @@ impl Ruleset {
             .collect();
         let mut sockets = BTreeMap::new();
         if Self::generation().is_some() {
-            for family in [Family::Inet, Family::Ipv4, Family::Ipv6, Family::Bridge] {
+            for family in [
+                Family::Inet,
+                Family::Ipv4,
+                Family::Ipv6,
+                Family::Bridge,
+                Family::Device,
+            ] {
                 let socket = Socket::open(encode::family(family))?;
                 let tables = active_tables(&socket, &wanted)?;
                 if !tables.is_empty() {
@@ -83,13 +90,7 @@ impl Ruleset {
     /// # Errors
     /// As [`Self::read`].
     pub fn trace(&mut self, packet: &Packet, hooks: &[Hook]) -> io::Result<Vec<Dropped>> {
-        let families: &[Family] = match (&packet.bridge, packet.ipv6) {
-            (Some(_), _) => &[Family::Bridge],
-            (None, false) => &[Family::Inet, Family::Ipv4],
-            (None, true) => &[Family::Inet, Family::Ipv6],
-        };
-        let mut bases = self.bases.clone();
-        bases.retain(|base| hooks.contains(&base.hook) && families.contains(&base.family));
+        let bases = self.bases_for(packet, hooks);
 
         // The chains share one packet, because a mark that one sets is seen by the next.
         let mut packet = packet.clone();
@@ -104,6 +105,53 @@ impl Ruleset {
             drops.extend(walk.run()?);
         }
         Ok(drops)
+    }
+
+    /// Returns a volatile rule that a [later](Packet::later) packet may reach on these hooks, or on
+    /// the interfaces by which it enters and leaves the bridge or the host.
+    ///
+    /// # Errors
+    /// As [`Self::read`].
+    pub fn find_volatile(
+        &mut self,
+        packet: &Packet,
+        hooks: &[Hook],
+    ) -> io::Result<Option<Volatile>> {
+        let is_on_nic = packet.input.is_none() || packet.output.is_none();
+        let is_on_its_way = |base: &&BaseChain| {
+            let is_ingress = base.hook == Hook::Prerouting;
+            let interface = if is_ingress {
+                &packet.input
+            } else {
+                &packet.output
+            };
+            base.family == Family::Device
+                && interface
+                    .as_ref()
+                    .is_some_and(|interface| match &base.device {
+                        Some(device) => interface.may_be(device),
+                        None => is_on_nic,
+                    })
+        };
+        let mut bases = self.bases_for(packet, hooks);
+        bases.extend(self.bases.iter().filter(is_on_its_way).cloned());
+        for base in &bases {
+            if let Some(found) = Search::run(self, base, packet)? {
+                return Ok(Some(found));
+            }
+        }
+        Ok(None)
+    }
+
+    fn bases_for(&self, packet: &Packet, hooks: &[Hook]) -> Vec<BaseChain> {
+        let families: &[Family] = match (&packet.bridge, packet.ipv6) {
+            (Some(_), _) => &[Family::Bridge],
+            (None, false) => &[Family::Inet, Family::Ipv4],
+            (None, true) => &[Family::Inet, Family::Ipv6],
+        };
+        let mut bases = self.bases.clone();
+        bases.retain(|base| hooks.contains(&base.hook) && families.contains(&base.family));
+        bases
     }
 
     fn legacy_table(&self, base: &BaseChain) -> Option<&LegacyTable> {
@@ -141,22 +189,63 @@ impl Ruleset {
     /// Evaluates one rule for a packet. The base chain `base` identifies the rule's table.
     pub(super) fn effect(&self, base: &BaseChain, rule: &[u8], packet: &Packet) -> Effect {
         match self.legacy_table(base) {
-            Some(table) => table.effect(rule, packet).unwrap_or_default(),
+            Some(table) => table.effect(rule, packet).unwrap_or(Effect {
+                is_mismatch: true,
+                ..Effect::default()
+            }),
             None => expressions::effect(rule, packet, &|set, key| {
                 self.look_up(base, set, key).unwrap_or(Found::Unknown)
             }),
         }
     }
 
+    /// Returns the traits of one rule, in the table of the base chain `base`.
+    pub(super) fn traits(&self, base: &BaseChain, rule: &[u8], packet: &Packet) -> Traits {
+        match self.legacy_table(base) {
+            Some(table) => Traits {
+                cause: table.cause(rule),
+                adds: false,
+            },
+            None => volatile::traits(rule, packet, &|set| self.describe(base, set)),
+        }
+    }
+
+    /// Returns the verdicts of all elements of a map.
+    pub(super) fn verdicts(&self, base: &BaseChain, map: &str) -> io::Result<Vec<Action>> {
+        let socket = self.sockets.get(&base.family);
+        let request = |request: &mut Attributes<'_>| {
+            request.text(NFTA_SET_ELEM_LIST_TABLE, &base.table);
+            request.text(NFTA_SET_ELEM_LIST_SET, map);
+        };
+        let mut verdicts = Vec::new();
+        let socket = socket.ok_or(io::ErrorKind::NotConnected)?;
+        socket.dump(NFT_MSG_GETSETELEM, request, |message| {
+            let list = attribute(message, NFTA_SET_ELEM_LIST_ELEMENTS).unwrap_or_default();
+            verdicts.extend(attributes(list).filter_map(|(_, element)| {
+                let data = attribute(element, NFTA_SET_ELEM_DATA)?;
+                expressions::action(attribute(data, NFTA_DATA_VERDICT)?)
+            }));
+        })?;
+        Ok(verdicts)
+    }
+
+    /// Returns the kernel's description of a set.
+    fn describe(&self, base: &BaseChain, set: &str) -> Option<Vec<u8>> {
+        let about = self
+            .sockets
+            .get(&base.family)?
+            .get(NFT_MSG_GETSET, |request| {
+                request.text(NFTA_SET_TABLE, &base.table);
+                request.text(NFTA_SET_NAME, set);
+            });
+        about.ok()
+    }
+
     /// Asks the kernel for one element of a set. Returns `None` if the key has an unknown byte, or
     /// the request fails.
     fn look_up(&self, base: &BaseChain, set: &str, key: &[Option<u8>]) -> Option<Found> {
         let socket = self.sockets.get(&base.family)?;
-        let about = socket.get(NFT_MSG_GETSET, |request| {
-            request.text(NFTA_SET_TABLE, &base.table);
-            request.text(NFTA_SET_NAME, set);
-        });
-        let length = usize::try_from(number(&about.ok()?, NFTA_SET_KEY_LEN)?).ok()?;
+        let length = usize::try_from(number(&self.describe(base, set)?, NFTA_SET_KEY_LEN)?).ok()?;
         let key: Vec<u8> = key.get(..length)?.iter().copied().collect::<Option<_>>()?;
         let get = |which: &dyn Fn(&mut Attributes<'_>)| {
             socket.get(NFT_MSG_GETSETELEM, |request| {
@@ -219,5 +308,6 @@ fn base(family: Family, tables: &[String], message: &[u8]) -> Option<BaseChain> 
         name,
         legacy: false,
         accepts: base.accepts,
+        device: base.device,
     })
 }

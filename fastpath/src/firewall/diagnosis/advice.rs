@@ -31,6 +31,11 @@ struct AcceptRule<'a> {
 
 /// Describes the chain that dropped a packet, for use in a problem report.
 pub(super) fn chain(Dropped { base, chain, .. }: &Dropped) -> String {
+    chain_of(base, chain)
+}
+
+/// Names a chain in the table of a base chain.
+pub(super) fn chain_of(base: &BaseChain, chain: &str) -> String {
     match iptables_binary(base) {
         Some(binary) => format!("chain {chain} in table {} of {binary}", base.table),
         None => format!("chain {chain} in table {} {}", base.family, base.table),

@@ -102,6 +102,7 @@ fn packet(from: End<'_>, to: End<'_>, transport: Transport, port: u16) -> Packet
         output: to.interface.cloned(),
         bridge: None,
         is_reply: false,
+        later: None,
         translated: false,
         has_route_back: true,
         marked: false,

@@ -13,7 +13,9 @@ use weft_nftables::trace::{Interface, LegacyTable, Ruleset};
 use weft_problem::Problem;
 
 use super::legacy::{IPV4, IPV6};
-use crate::firewall::diagnosis::{HostView, NeededTraffic, Route, diagnose, flows};
+use crate::firewall::diagnosis::{
+    HostView, NeededTraffic, Route, VolatileRules, diagnose, flows, volatile_rules,
+};
 use crate::io::sys;
 use crate::link::io::bridge_netfilter::sees_bridged_packets;
 use crate::names::{GROUP, is_table_of};
@@ -70,12 +72,48 @@ impl OtherFirewalls {
     /// # Errors
     /// Fails if the kernel rejects a request, or the ruleset changes during the read.
     pub fn diagnose(&self, needs: &NeededTraffic) -> io::Result<Vec<Problem>> {
+        let is_other = |table: &str| !is_table_of(table, &needs.bridge);
+        self.evaluate(needs, is_other, |rules, host| {
+            diagnose(needs, &flows(needs, host), |packet, hooks| {
+                rules.trace(packet, hooks)
+            })
+        })
+    }
+
+    /// Returns the rules that must see the packets which the flow cache would forward.
+    ///
+    /// # Errors
+    /// As [`Self::diagnose`].
+    pub fn volatile_rules(&self, needs: &NeededTraffic) -> io::Result<VolatileRules> {
+        // The limits of a second router concern only its own bridge.
+        let is_wefts = |table: &str| {
+            let bridge = table
+                .split_once('-')
+                .and_then(|(_, name)| name.parse().ok());
+            bridge.is_some_and(|bridge| is_table_of(table, &bridge))
+        };
+        self.evaluate(
+            needs,
+            |table| !is_wefts(table),
+            |rules, host| {
+                volatile_rules(needs, host, |packet, hooks| {
+                    rules.find_volatile(packet, hooks)
+                })
+            },
+        )
+    }
+
+    /// Reads the `wanted` tables and the host's addresses, and lets `judge` look at them.
+    fn evaluate<T: Default>(
+        &self,
+        needs: &NeededTraffic,
+        wanted: impl Fn(&str) -> bool,
+        judge: impl FnOnce(&mut Ruleset, &HostView<'_>) -> io::Result<T>,
+    ) -> io::Result<T> {
         let name = needs.bridge.to_string();
-        let mut rules = Ruleset::read(self.legacy.clone(), |table| {
-            !is_table_of(table, &needs.bridge)
-        })?;
+        let mut rules = Ruleset::read(self.legacy.clone(), wanted)?;
         if rules.is_empty() {
-            return Ok(Vec::new());
+            return Ok(T::default());
         }
         let addresses: Vec<InterfaceAddress> = getifaddrs()?.collect();
         let bridge = Interface {
@@ -88,9 +126,7 @@ impl OtherFirewalls {
             netfilter: self.netfilter,
             route: &|to| route(&addresses, to),
         };
-        diagnose(needs, &flows(needs, &host), |packet, hooks| {
-            rules.trace(packet, hooks)
-        })
+        judge(&mut rules, &host)
     }
 }
 
