@@ -166,8 +166,8 @@ spec:
               drop: [ALL]
               # NET_ADMIN: links, addresses and nftables. NET_RAW: capturing and injecting frames.
               # SYS_NICE, which is optional: encrypting in SCHED_RR while the router is starved.
-              # BPF: loading the flow cache, after which the router drops it.
-              add: [NET_ADMIN, NET_RAW, SYS_NICE, BPF]
+              # BPF and PERFMON: loading the flow cache, after which the router drops them.
+              add: [NET_ADMIN, NET_RAW, SYS_NICE, BPF, PERFMON]
           # The router encrypts the traffic of all pods, so on a busy node this request bounds their
           # throughput. It has no memory limit, because a kill would cut all of them off.
           resources:

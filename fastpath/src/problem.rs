@@ -59,6 +59,8 @@ pub enum Component {
     Filters,
     /// What those filters need of the kernel and of other programs.
     FilterSupport,
+    /// The loading of the flow cache's programs.
+    FlowCache,
     /// The routing rules and routes of other programs that compete with ours.
     OtherRoutingRules,
     /// The removal of nftables tables that another version of Weft has left.
@@ -102,6 +104,7 @@ impl Component {
             | Self::UnknownTables
             | Self::OtherFirewalls
             | Self::OtherChains => "firewall",
+            Self::FlowCache => "flow-cache",
             Self::Settings => "settings",
             Self::Routes
             | Self::SubnetRules
@@ -129,6 +132,7 @@ impl Component {
                 | Self::VxlanModule
                 | Self::InnerMtu
                 | Self::FilterSupport
+                | Self::FlowCache
         )
     }
 }

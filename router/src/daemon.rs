@@ -112,7 +112,7 @@ pub fn run(config: Config, source: ConfigSource) -> anyhow::Result<()> {
     // Capabilities are per thread, so this precedes the first thread.
     capabilities::restrict(&paths).context("cannot drop unused capabilities")?;
     check(&config)?;
-    // The start of the cache drops `CAP_BPF`.
+    // The start of the cache drops `CAP_BPF` and `CAP_PERFMON`.
     weft_fastpath::load_classifiers();
     let flow_cache = flow_cache::start(&config)?;
 
@@ -161,6 +161,10 @@ fn run_once(
         notify_service_manager(NotifyState::Ready);
         let reason = daemon.serve(&mut hangups, reloader, problem_log).await?;
         log_stop(&reason);
+        if !matches!(reason, StopReason::PortFreed) {
+            // Its thread detaches from the NICs meanwhile.
+            cache.stop();
+        }
         daemon.end(&reason, &bridge).await;
         Ok(reason)
     })

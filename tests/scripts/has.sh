@@ -55,7 +55,7 @@ case $1 in
     ;;
   flow-cache)
     "$0" root >/dev/null || lacks "eBPF programs need root or sudo"
-    printf '%s\n' 6.6 "$(uname -r)" | sort -C -V || lacks "the flow cache needs Linux 6.6"
+    printf '%s\n' 6.1 "$(uname -r)" | sort -C -V || lacks "the flow cache needs Linux 6.1"
     installed ethtool conntrack
     "$0" policies
     ;;

@@ -129,7 +129,7 @@ fn no_container_has_more_privileges_than_its_work_takes() -> Result<()> {
         for container in &containers {
             let (name, context) = (&container["name"], &container["securityContext"]);
             let added: &[&str] = if name == "weft" {
-                &["NET_ADMIN", "NET_RAW", "SYS_NICE", "BPF"]
+                &["NET_ADMIN", "NET_RAW", "SYS_NICE", "BPF", "PERFMON"]
             } else if name == "reset" {
                 &["NET_ADMIN", "NET_RAW"]
             } else if name == "plugin" || name == "kube" {

@@ -1,5 +1,5 @@
-//! An entry of the cache, and what the programs exchange with the router. The eBPF programs include
-//! this file, so it uses only `core`. Times are nanoseconds of the monotonic clock.
+//! A flow's entry, and what the programs exchange with the router. The eBPF programs include this
+//! file, so it uses only `core`. Times are nanoseconds of the monotonic clock.
 //!
 //! ```text
 //!            a watched packet        16 packets,             the router
@@ -12,9 +12,9 @@
 //! What was learned holds for [`LIFETIME`], and within one generation. An admission holds for
 //! [`LEASE`], and outlasts both as long as the path does the same again.
 
-use crate::packet::{Ends, Key, Outer, Packet, Size, assign};
+use crate::packet::{Ends, Key, Packet, Size, TCP, assign};
 
-/// The number of slots. A flow has one that it can use, which its hash selects.
+/// The number of slots of each level. A flow has one that it can use, which its hash selects.
 pub const SLOTS: u32 = 1 << 14;
 /// How many of them the flows of one sender can use.
 pub const SLOTS_OF_A_SENDER: u32 = SLOTS / 4;
@@ -35,21 +35,37 @@ const ATTEMPTS: u32 = 4;
 pub struct Settings {
     /// Keeps senders from choosing the slots of their flows.
     pub seed: u64,
+    /// From then on, the programs do nothing. The router keeps it one [`LEASE`] ahead.
+    pub until: u64,
     /// Entries of another generation have ended.
     pub generation: u32,
-    /// 1 while no packet may hit.
+    /// A bit for each reason why no packet may hit.
     pub paused: u32,
     /// The bits of a packet mark that Weft's own rules set.
     pub own_marks: u32,
     /// The indexes of the ports that lead to other hosts; 0 for a missing one.
     pub uplinks: [u32; 3],
-    /// The index of the VXLAN device if packets may skip it, or 0.
+    /// The index of the VXLAN device.
     pub vxlan: u32,
-    /// Leaves no padding.
-    pub unused: u32,
+    /// 1 if the frames that leave may skip that device.
+    pub may_skip_vxlan: u32,
+    /// The UDP port on which it receives.
+    pub vxlan_port: u32,
+    /// The difference between its last and its first source port.
+    pub source_port_span: u32,
+    /// The [ports](Ends::ports) of both directions of the TCP connection whose conntrack entry the
+    /// router is replacing, or 0.
+    pub held: [u32; 2],
 }
 
 impl Settings {
+    /// Whether a packet must not reach conntrack, which would take it for a new connection.
+    #[inline(always)]
+    pub fn is_held(&self, ends: &Ends) -> bool {
+        let [first, second] = self.held;
+        first != 0 && ends.protocol == TCP && (ends.ports == first || ends.ports == second)
+    }
+
     /// Whether the port with this index leads to other hosts.
     #[inline(always)]
     pub fn is_uplink(&self, port: u32) -> bool {
@@ -62,7 +78,7 @@ impl Settings {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[repr(C)]
 pub struct Counters {
-    /// Packets that the cache has forwarded.
+    /// Packets that the cache has forwarded past the bridge.
     pub hits: u64,
     /// TCP and UDP packets that it has left to the bridge.
     pub misses: u64,
@@ -82,7 +98,16 @@ pub struct Traffic {
     pub bytes: u64,
 }
 
-/// Asks the router to admit a flow.
+impl Traffic {
+    /// Counts a frame of this length.
+    #[inline(always)]
+    pub fn add(&mut self, length: u32) {
+        self.frames += 1;
+        self.bytes += u64::from(length);
+    }
+}
+
+/// Asks the router to admit a flow, or tells it that an admitted one was reset.
 #[derive(Debug, Clone, Copy, Default)]
 #[repr(C)]
 pub struct Request {
@@ -90,38 +115,26 @@ pub struct Request {
     pub ticket: u64,
     /// The flow's slot.
     pub slot: u32,
-    /// The index of the port by which the flow leaves.
-    pub port: u32,
+    /// 1 for a reset, which needs no answer.
+    pub is_reset: u32,
+    /// The indexes of the ports by which the flow enters and leaves the bridge.
+    pub ports: [u32; 2],
     /// Its addresses as it arrives.
     pub before: Ends,
     /// Its addresses as it leaves.
     pub after: Ends,
 }
 
-/// How a packet has left the bridge.
+/// Where a packet has come out of the ordinary path.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[repr(C)]
 pub struct Exit {
-    /// The index of the port.
+    /// The index of the port, or of the NIC.
     pub port: u32,
     /// Its mark, which the latch's filter on that port judges.
     pub mark: u32,
     /// Its priority, by which a qdisc may classify it.
     pub priority: u32,
-}
-
-/// How the packets of a flow have left the host, after the VXLAN device.
-#[derive(Debug, Clone, Copy, Default)]
-#[repr(C)]
-pub struct Tunnel {
-    /// The index of the NIC.
-    pub nic: u32,
-    /// The greatest packets that have come that far. Zero if none has.
-    pub passed: Size,
-    /// The identification of the next outer packet.
-    pub identification: u32,
-    /// Their outer headers, after [`Outer::generalise`].
-    pub outer: Outer,
 }
 
 /// A packet that takes the ordinary path, as it was when it arrived.
@@ -170,8 +183,6 @@ pub struct Entry {
     pub ends: Ends,
     /// How they leave the bridge.
     pub exit: Exit,
-    /// How they leave the host.
-    pub tunnel: Tunnel,
 }
 
 impl Entry {
@@ -186,18 +197,10 @@ impl Entry {
             return Verdict::Miss;
         }
         if !is_current || !packet.size.is_within(self.passed) {
-            self.misses = self.misses.wrapping_add(1);
-            let is_watched = self.misses <= ATTEMPTS || self.misses.is_multiple_of(SAMPLING);
-            return if is_watched {
-                Verdict::Watch
-            } else {
-                Verdict::Miss
-            };
+            return count_miss(&mut self.misses);
         }
         self.packets = self.packets.wrapping_add(1);
-        // Behind a NIC, the ordinary path has a queue, in which a miss may still be waiting.
-        let would_overtake = self.misses != 0 && packet.key.tunnelled != 0;
-        if now < self.admitted_until && !would_overtake {
+        if now < self.admitted_until {
             Verdict::Hit
         } else {
             Verdict::Miss
@@ -218,7 +221,26 @@ impl Entry {
         self.packets = 0;
         request.ticket = now;
         request.slot = slot;
-        request.port = self.exit.port;
+        request.is_reset = 0;
+        self.describe(request);
+    }
+
+    /// Whether the router may have prepared the flow's conntrack entry.
+    #[inline(always)]
+    pub fn may_be_admitted(&self, now: u64) -> bool {
+        self.is_waiting() || now < self.admitted_until
+    }
+
+    /// Writes the notice that the flow's connection was reset.
+    #[inline(always)]
+    pub fn report_reset(&self, request: &mut Request) {
+        request.is_reset = 1;
+        self.describe(request);
+    }
+
+    #[inline(always)]
+    fn describe(&self, request: &mut Request) {
+        request.ports = [self.key.interface, self.exit.port];
         assign(&mut request.before, &self.key.ends);
         assign(&mut request.after, &self.ends);
     }
@@ -271,25 +293,9 @@ impl Entry {
             assign(&mut self.ends, ends);
             self.exit = exit;
             self.passed = Size::default();
-            self.tunnel.passed = Size::default();
         }
         self.passed.include(watched.packet.size);
         self.misses = 0;
-    }
-
-    /// Learns from the same packet again, as it leaves by a NIC.
-    #[inline(always)]
-    pub fn learn_tunnel(&mut self, watched: &Watched, ends: &Ends, nic: u32, outer: &Outer) {
-        if !self.is_from(watched) || !self.ends.is(ends) {
-            return;
-        }
-        let tunnel = &mut self.tunnel;
-        if tunnel.nic != nic || !tunnel.outer.is(outer) {
-            tunnel.nic = nic;
-            assign(&mut tunnel.outer, outer);
-            tunnel.passed = Size::default();
-        }
-        tunnel.passed.include(watched.packet.size);
     }
 
     #[inline(always)]
@@ -300,6 +306,17 @@ impl Entry {
     #[inline(always)]
     fn is_from(&self, watched: &Watched) -> bool {
         self.is_current(watched.generation, watched.time) && self.key.is(&watched.packet.key)
+    }
+}
+
+/// Counts a packet that an entry does not cover, and says whether to learn from it.
+#[inline(always)]
+pub(crate) fn count_miss(misses: &mut u32) -> Verdict {
+    *misses = misses.wrapping_add(1);
+    if *misses <= ATTEMPTS || misses.is_multiple_of(SAMPLING) {
+        Verdict::Watch
+    } else {
+        Verdict::Miss
     }
 }
 
@@ -316,7 +333,7 @@ pub struct Place {
 
 impl Place {
     /// Returns the place of a flow. Behind a port of the bridge is one sender, and behind an
-    /// uplink or a NIC one for each MAC address.
+    /// uplink one for each MAC address.
     #[inline(always)]
     pub fn of(key: &Key, is_remote: bool, seed: u64) -> Self {
         let Ends {
@@ -337,15 +354,20 @@ impl Place {
         }
         let high = |hash: u64| (hash >> 40) as u32;
         Self {
-            tag: (tag >> 24 & 0xffff) as u16 | 1,
+            tag: Self::tag_of(tag),
             slot: (high(sender) + high(tag) % SLOTS_OF_A_SENDER) % SLOTS,
         }
+    }
+
+    #[inline(always)]
+    pub(crate) fn tag_of(hash: u64) -> u16 {
+        (hash >> 24 & 0xffff) as u16 | 1
     }
 }
 
 /// One round of a multiplicative hash (Knuth, TAOCP 3, section 6.4).
 #[inline(always)]
-fn mix(hash: u64, one: u32, other: u32) -> u64 {
+pub(crate) fn mix(hash: u64, one: u32, other: u32) -> u64 {
     let input = hash ^ u64::from(one) << 32 ^ u64::from(other);
     (input ^ input >> 29).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }

@@ -26,10 +26,13 @@ const IPV6: u32 = 0x86dd;
 /// In the first word of a frame, the bit of a multicast destination.
 const GROUP_BIT: u32 = 0x0100;
 const DONT_FRAGMENT: u32 = 0x4000;
+/// The bits of a traffic class that signal congestion.
+const ECN: u32 = 3;
 /// The first word of a VXLAN header (RFC 7348).
 const VXLAN_FLAGS: u32 = 0x0800_0000;
 /// TCP's flags, in the word that they share with the window.
 const FIN_SYN_RST: u32 = 0x07 << 16;
+const RST: u32 = 0x04 << 16;
 const ACK: u32 = 0x10 << 16;
 const URG: u32 = 0x20 << 16;
 
@@ -67,10 +70,6 @@ pub struct Key {
     pub class: [u32; 2],
     /// Its addresses.
     pub ends: Ends,
-    /// 1 if it has arrived in VXLAN. Otherwise `outer` means nothing.
-    pub tunnelled: u32,
-    /// The headers around it, after [`Outer::generalise`].
-    pub outer: Outer,
 }
 
 /// A parsed TCP or UDP packet.
@@ -169,6 +168,25 @@ impl Packet {
         (headers <= length).then_some(kind)
     }
 
+    /// Returns the length of its frame.
+    #[inline(always)]
+    pub fn frame_length(&self) -> u32 {
+        ETHERNET + self.own[0]
+    }
+
+    /// Returns its DSCP and ECN bits.
+    #[inline(always)]
+    pub fn traffic_class(&self) -> u32 {
+        let shift = if self.key.ends.is_ipv6() { 20 } else { 0 };
+        self.key.class[0] >> shift & 0xff
+    }
+
+    /// Whether it has TCP's flag RST.
+    #[inline(always)]
+    pub fn is_reset(&self) -> bool {
+        self.own[4] & RST != 0
+    }
+
     /// Whether the two differ at most in their addresses and ports.
     #[inline(always)]
     pub fn is_like(&self, other: &Self) -> bool {
@@ -184,10 +202,8 @@ impl Key {
     #[inline(always)]
     pub fn is(&self, other: &Self) -> bool {
         self.interface == other.interface
-            && self.tunnelled == other.tunnelled
             && same(&self.class, &other.class)
             && self.ends.is(&other.ends)
-            && (self.tunnelled == 0 || same(&self.outer.0, &other.outer.0))
     }
 }
 
@@ -210,6 +226,26 @@ impl Ends {
     #[inline(always)]
     pub fn has_ethernet_of(&self, other: &Self) -> bool {
         same(&self.ethernet, &other.ethernet)
+    }
+
+    /// Swaps each source with its destination.
+    #[inline(always)]
+    pub fn reverse(&mut self) {
+        let word = |at: usize| u32::from_be(self.ethernet[at]);
+        self.ethernet = [
+            (word(2) >> 16).to_be(),
+            (word(2) << 16 | word(3) >> 16).to_be(),
+            (word(0) << 16 | word(1) >> 16).to_be(),
+            (word(1) << 16 | word(3) & 0xffff).to_be(),
+        ];
+        if self.is_ipv6() {
+            for at in 0..4 {
+                self.addresses.swap(at, at + 4);
+            }
+        } else {
+            self.addresses.swap(0, 1);
+        }
+        self.ports = self.ports.rotate_left(16);
     }
 
     /// Whether the addresses are those of IPv6.
@@ -258,6 +294,19 @@ impl Outer {
         words[5] |= (identification << 16).to_be();
         words[6] |= (!ipv4_sum(words) & 0xffff).to_be();
         words[10] = ((length + 16) << 16).to_be();
+    }
+
+    /// Returns the UDP destination port.
+    #[inline(always)]
+    pub fn port(&self) -> u32 {
+        u32::from_be(self.0[9]) & 0xffff
+    }
+
+    /// Whether decapsulation leaves the ECN bits of the inner packet as they are (RFC 6040).
+    #[inline(always)]
+    pub fn keeps_ecn(&self, inner: &Packet) -> bool {
+        let outer = u32::from_be(self.0[4]) >> 16 & ECN;
+        outer == 0 || outer == inner.traffic_class() & ECN
     }
 
     /// Whether the length field of the outer packet can describe an inner frame of this length.
@@ -314,7 +363,7 @@ fn fold(sum: u64) -> u32 {
 
 /// Compares by words. `==` would call `memcmp`, which the programs lack.
 #[inline(always)]
-fn same<const N: usize>(one: &[u32; N], other: &[u32; N]) -> bool {
+pub(crate) fn same<const N: usize>(one: &[u32; N], other: &[u32; N]) -> bool {
     let pairs = one.iter().zip(other);
     pairs.fold(0, |bits, (one, other)| bits | one ^ other) == 0
 }

@@ -8,14 +8,15 @@ mod bypass;
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::{PoisonError, RwLock};
 
 use crate::decode::{self, address};
 use crate::hook::Hook;
 use crate::io::socket::Socket;
 use crate::ip_version::IpVersion;
 use crate::uapi::{NFPROTO_UNSPEC, NFT_MSG_GETCHAIN, NFTA_CHAIN_TABLE};
-use crate::wire::{attribute, text};
-pub use bypass::Tuple;
+use crate::wire::{Attributes, attribute, text};
+pub use bypass::{TcpTimeouts, Tuple};
 
 /// Constants from `linux/netfilter/nfnetlink_conntrack.h`.
 const NFNL_SUBSYS_CTNETLINK: u16 = 1;
@@ -25,6 +26,13 @@ const CTA_TUPLE_ORIG: u16 = 1;
 const CTA_TUPLE_REPLY: u16 = 2;
 const CTA_ID: u16 = 12;
 const CTA_ZONE: u16 = 18;
+const CTA_FILTER: u16 = 25;
+const CTA_FILTER_ORIG_FLAGS: u16 = 1;
+const CTA_FILTER_REPLY_FLAGS: u16 = 2;
+/// The flag of a filter that compares the source address (`nf_conntrack_netlink.c`).
+const FILTER_SOURCE: u32 = 1;
+/// `NLA_F_NESTED`, on which the kernel insists for newer attributes.
+const NESTED: u16 = 0x8000;
 const CTA_TUPLE_IP: u16 = 1;
 const CTA_TUPLE_PROTO: u16 = 2;
 const CTA_PROTO_NUM: u16 = 1;
@@ -32,6 +40,9 @@ const CTA_PROTO_NUM: u16 = 1;
 /// port.
 const SOURCE: [u16; 3] = [1, 3, 2];
 const DESTINATION: [u16; 3] = [2, 4, 3];
+
+/// Each deletion of entries shares this lock, and the replacement of an entry takes it alone.
+static DELETING: RwLock<()> = RwLock::new(());
 
 /// A conntrack entry. The ports are 0 for protocols without ports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -107,26 +118,72 @@ impl Conntrack {
     /// The kernel lacks `nf_conntrack_netlink` or rejects a request. Some entries may already have
     /// been deleted.
     pub fn delete(&self, is_stale: impl Fn(&Flow) -> bool) -> io::Result<usize> {
+        self.delete_among(&self.entries, |_| {}, is_stale)
+    }
+
+    /// Deletes the entries whose [client](Flow::client) or [server](Flow::server) has this address,
+    /// and returns their number. The kernel leaves most others out of its dumps, which is several
+    /// times faster than [`Self::delete`], but it still walks the whole table.
+    ///
+    /// # Errors
+    /// As [`Self::delete`].
+    pub fn delete_of(&self, address: IpAddr) -> io::Result<usize> {
+        let is_stale = |flow: &Flow| [flow.client.ip(), flow.server.ip()].contains(&address);
+        if address.is_ipv6() {
+            // The filter of many kernels selects all IPv6 addresses but the given one.
+            let dumps = self.entries.for_family(IpVersion::V6.family());
+            return self.delete_among(&dumps, |_| {}, is_stale);
+        }
+        let dumps = self.entries.for_family(IpVersion::V4.family());
+        let mut deleted = 0;
+        for (tuple, flags) in [
+            (CTA_TUPLE_ORIG, CTA_FILTER_ORIG_FLAGS),
+            (CTA_TUPLE_REPLY, CTA_FILTER_REPLY_FLAGS),
+        ] {
+            let filter = |request: &mut Attributes<'_>| {
+                request.nest(tuple, |tuple| {
+                    let kinds = [SOURCE[0], SOURCE[1]];
+                    tuple.nest(CTA_TUPLE_IP, |ip| bypass::put_address(ip, kinds, address));
+                });
+                request.nest(CTA_FILTER | NESTED, |filter| {
+                    filter.put(flags, &FILTER_SOURCE.to_ne_bytes());
+                });
+            };
+            deleted += self.delete_among(&dumps, filter, is_stale)?;
+        }
+        Ok(deleted)
+    }
+
+    fn delete_among(
+        &self,
+        dumps: &Socket,
+        filter: impl FnOnce(&mut Attributes<'_>),
+        is_stale: impl Fn(&Flow) -> bool,
+    ) -> io::Result<usize> {
+        let _deleting = DELETING.read().unwrap_or_else(PoisonError::into_inner);
         let mut deleted = 0;
         let mut failure = None;
         let delete_if_stale = |entry: &[u8]| {
             let Some(flow) = Flow::decode(entry).filter(&is_stale) else {
                 return;
             };
-            let socket = match flow.client {
-                SocketAddr::V4(_) => &self.ipv4,
-                SocketAddr::V6(_) => &self.ipv6,
-            };
-            match delete(socket, entry) {
+            match delete(self.socket_for(flow.client.ip()), entry) {
                 Ok(()) => deleted += 1,
                 // The entry has just expired.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => failure = Some(error),
             }
         };
-        self.entries
-            .dump(IPCTNL_MSG_CT_GET, |_| {}, delete_if_stale)?;
+        dumps.dump(IPCTNL_MSG_CT_GET, filter, delete_if_stale)?;
         failure.map_or(Ok(deleted), Err)
+    }
+
+    /// Returns the socket for requests about one entry that has this address.
+    fn socket_for(&self, address: IpAddr) -> &Socket {
+        match address {
+            IpAddr::V4(_) => &self.ipv4,
+            IpAddr::V6(_) => &self.ipv6,
+        }
     }
 
     /// Whether any table other than `own_table` has a NAT chain on a hook where DNAT is possible.

@@ -92,7 +92,7 @@ pub use builder::RuleBuilder;
 pub use chain::{ForeignChain, FoundChain};
 pub use change::TableChange;
 pub use connection::{Connection, Ownership, Session};
-pub use conntrack::{Conntrack, Flow, Tuple};
+pub use conntrack::{Conntrack, Flow, TcpTimeouts, Tuple};
 pub use elements::Elements;
 pub use error::Error;
 pub use hook::Hook;

@@ -3,25 +3,28 @@
 use anyhow::Context as _;
 use weft_api::{FlowCache, Response, Status};
 use weft_cache::{Bridge, Cache, Service};
-use weft_fastpath::pipeline::{FILTER_PRIORITY, MARKS_OF_FRAMES};
-use weft_fastpath::{BridgeName, MacAddr, Underlay};
+use weft_fastpath::pipeline::MARKS_OF_FRAMES;
+use weft_fastpath::{BridgeName, Filters, Underlay};
 
 use crate::config::Config;
 use crate::status::counters;
 
-/// Starts the cache, or finds out why there is none. The calling thread loses `CAP_BPF`.
+/// Starts the cache, or finds out why there is none. The calling thread loses `CAP_BPF` and
+/// `CAP_PERFMON`.
 pub(super) fn start(config: &Config) -> anyhow::Result<Service> {
     let name: BridgeName = config.bridge.as_str().parse()?;
     let bridge = config.flow_cache.then(|| Bridge {
         name: name.to_string(),
-        port_prefix: name.host_veths(),
         vxlan: name.vxlan(Underlay::V4),
         other_uplinks: [name.vxlan(Underlay::V6), name.sleeve_port()],
-        filter_priority: FILTER_PRIORITY,
+        filter_priorities: Filters::PRIORITIES,
         marks: MARKS_OF_FRAMES,
-        probe_prefix: MacAddr::VXLAN_PREFIX,
     });
-    Service::start(bridge).context("cannot start the flow cache")
+    let mut service = Service::start(bridge).context("cannot start the flow cache")?;
+    if let Some(programs) = service.take_port_programs() {
+        Filters::use_flow_cache(programs);
+    }
+    Ok(service)
 }
 
 /// Completes an answer that has a status.
@@ -39,9 +42,10 @@ pub(super) fn add_to(response: &mut Response, cache: &Cache) {
 
 fn state(cache: &Cache) -> FlowCache {
     let counters = cache.counters();
+    let reason = cache.reason();
     FlowCache {
-        enabled: cache.unavailable().is_none(),
-        reason: cache.unavailable().map(ToString::to_string),
+        enabled: reason.is_none(),
+        reason,
         entries: cache.entries() as u64,
         hits: counters.hits,
         misses: counters.misses,

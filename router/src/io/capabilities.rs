@@ -42,8 +42,8 @@ pub(crate) fn restrict(paths: &[&Path]) -> anyhow::Result<()> {
         }
     }
 
-    // For loading the flow cache, whose start drops it.
-    effective.insert(Capability::CAP_BPF);
+    // For loading the flow cache, whose start drops them.
+    effective.extend([Capability::CAP_BPF, Capability::CAP_PERFMON]);
     let permitted = &effective | &CapsHashSet::from(NAMESPACES);
     // The effective set must stay within the permitted one, so it shrinks first.
     caps::set(None, CapSet::Effective, &(&effective & &held))?;

@@ -134,7 +134,7 @@ pub(crate) fn crashes(count: u64) -> Counter {
 }
 
 pub(crate) fn flow_cache(cache: &weft_api::FlowCache) -> [Counter; 2] {
-    let help = "TCP and UDP packets of busy containers, by whether the flow cache forwarded them";
+    let help = "TCP and UDP packets of containers, by whether the flow cache forwarded them";
     [("hit", cache.hits), ("miss", cache.misses)]
         .map(|(result, count)| counter("flow_cache_packets", help, &[("result", result)], count))
 }

@@ -420,6 +420,8 @@ fn a_reset_of_the_hosts_firewall_reaches_a_container() -> Result<()> {
 fn status_names_a_port_that_cannot_have_the_filters() -> Result<()> {
     scenario(|fabric| {
         let mut host = fabric.host("host1")?;
+        // For its filters, the router would restore the qdisc at once.
+        host.set_environment("WEFT_FLOW_CACHE", "false");
         let [_web, front, other] = launch(fabric, &mut host)?;
         let port = "$(ip -o link show master weft | grep -o 'wv[0-9a-z]*' | head -1)";
         let replace = format!("tc qdisc del dev {port} clsact; tc qdisc add dev {port} ingress");

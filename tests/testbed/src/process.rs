@@ -113,7 +113,7 @@ impl Process {
         cpu_time_in(&self.pid().to_string(), OWN_TIMES)
     }
 
-    /// Counts its file descriptors, apart from the flow cache's links, which follow the traffic.
+    /// Counts its file descriptors, apart from the flow cache's links, which follow the peers.
     ///
     /// # Errors
     /// When it has ended.

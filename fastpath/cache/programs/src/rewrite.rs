@@ -1,74 +1,38 @@
-//! Does to a packet what the path has done to an earlier one.
+//! Does to a packet what the path has done to an earlier one. If a function fails, the packet is
+//! half rewritten and must be dropped; only a lack of memory causes that.
 
 use aya_ebpf::bindings::{BPF_F_MARK_MANGLED_0, BPF_F_PSEUDO_HDR, BPF_F_RECOMPUTE_CSUM};
 
-use crate::entry::{Entry, Traffic};
-use crate::packet::{ETHERNET, Ends, OUTER, Outer, PADDING, Packet, TCP, assign};
+use crate::Scratch;
+use crate::packet::{ETHERNET, Ends, OUTER, PADDING, TCP, assign};
 use crate::skb::Skb;
-use crate::{COUNTERS, of_this_cpu};
+use crate::tunnel::Tunnel;
 
-/// `TCX_DROP`.
-const DROP: i32 = 2;
-
-/// Returns the program's verdict, or `None` if the packet is unchanged and must take the ordinary
-/// path. A packet that is half rewritten is dropped; only a lack of memory causes that.
+/// Fills the room that [`Skb::encapsulate`] has made.
 #[inline(always)]
-pub fn repeat(skb: Skb, packet: &mut Packet, entry: &mut Entry) -> Option<i32> {
-    let counters = of_this_cpu(&COUNTERS, 0)?;
-    let length = ETHERNET + packet.own[0];
-    // A change of the headers clears this number.
-    let segments = skb.segments();
-    let before = &packet.key.ends;
-    let mut exit = entry.exit.port;
-
-    let written = if packet.key.tunnelled != 0 {
-        skb.decapsulate(before.is_ipv6())?;
-        count(&mut counters.received, length);
-        write_ethernet(skb, 0, &entry.ends).and_then(|()| translate(skb, 0, before, &entry.ends))
-    } else if packet.size.is_within(entry.tunnel.passed)
-        && Outer::fits(length)
-        && skb.encapsulate().is_some()
-    {
-        count(&mut counters.sent, length);
-        let tunnel = &mut entry.tunnel;
-        exit = tunnel.nic;
-        let outer = &mut packet.key.outer;
-        assign(outer, &tunnel.outer);
-        outer.complete(length, tunnel.identification);
-        tunnel.identification = tunnel.identification.wrapping_add(segments);
-        skb.store(0, &outer.0, PADDING, OUTER, 0)
-            .and_then(|()| write_ethernet(skb, OUTER, &entry.ends))
-            .and_then(|()| translate(skb, OUTER, before, &entry.ends))
-    } else if before.has_ethernet_of(&entry.ends) {
-        translate(skb, 0, before, &entry.ends)
-    } else {
-        write_ethernet(skb, 0, &entry.ends).and_then(|()| translate(skb, 0, before, &entry.ends))
-    };
-    if written.is_none() {
-        return Some(DROP);
-    }
-    counters.hits += 1;
-    Some(skb.redirect(exit, entry.exit.mark, entry.exit.priority))
+pub fn write_outer(skb: Skb, scratch: &mut Scratch, tunnel: &Tunnel) -> Option<()> {
+    let outer = &mut scratch.tunnel.outer;
+    assign(outer, &tunnel.outer);
+    outer.complete(scratch.packet.frame_length(), tunnel.identification);
+    skb.store(0, &outer.0, PADDING, OUTER, 0)?;
+    write_ethernet(skb, OUTER, &scratch.packet.key.ends)
 }
 
 #[inline(always)]
-fn count(traffic: &mut Traffic, length: u32) {
-    traffic.frames += 1;
-    traffic.bytes += u64::from(length);
-}
-
-#[inline(always)]
-fn write_ethernet(skb: Skb, at: u32, ends: &Ends) -> Option<()> {
+pub fn write_ethernet(skb: Skb, at: u32, ends: &Ends) -> Option<()> {
     skb.store(at, &ends.ethernet, PADDING, ETHERNET, 0)
 }
 
-/// Repeats the NAT, in the frame that begins at this offset.
+/// Repeats the NAT, and the change of the MAC addresses.
 #[inline(always)]
-fn translate(skb: Skb, at: u32, before: &Ends, after: &Ends) -> Option<()> {
+pub fn translate(skb: Skb, before: &Ends, after: &Ends) -> Option<()> {
+    if !before.has_ethernet_of(after) {
+        write_ethernet(skb, 0, after)?;
+    }
     if !before.is_translated_to(after) {
         return Some(());
     }
-    let ip = at + ETHERNET;
+    let ip = ETHERNET;
     let change = before.checksum_change(after);
     let transport = if before.is_ipv6() {
         // A NIC may have summed the whole packet. With IPv4, the header's checksum makes up for the

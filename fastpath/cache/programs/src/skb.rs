@@ -5,15 +5,17 @@
 use aya_ebpf::bindings::{
     __sk_buff, BPF_CSUM_LEVEL_DEC, BPF_F_ADJ_ROOM_DECAP_L3_IPV6, BPF_F_ADJ_ROOM_ENCAP_L2_ETH,
     BPF_F_ADJ_ROOM_ENCAP_L3_IPV4, BPF_F_ADJ_ROOM_ENCAP_L4_UDP, BPF_F_ADJ_ROOM_FIXED_GSO,
-    BPF_F_ADJ_ROOM_NO_CSUM_RESET, bpf_adj_room_mode::BPF_ADJ_ROOM_MAC, bpf_sock, bpf_xfrm_state,
+    BPF_F_ADJ_ROOM_NO_CSUM_RESET, BPF_F_INGRESS, bpf_adj_room_mode::BPF_ADJ_ROOM_MAC, bpf_sock,
+    bpf_xfrm_state,
 };
 use aya_ebpf::helpers::{
-    bpf_csum_level, bpf_l3_csum_replace, bpf_l4_csum_replace, bpf_redirect, bpf_skb_adjust_room,
-    bpf_skb_get_xfrm_state, bpf_skb_load_bytes, bpf_skb_store_bytes,
+    bpf_csum_level, bpf_get_hash_recalc, bpf_l3_csum_replace, bpf_l4_csum_replace, bpf_redirect,
+    bpf_skb_adjust_room, bpf_skb_get_xfrm_state, bpf_skb_load_bytes, bpf_skb_store_bytes,
 };
 use aya_ebpf::programs::TcContext;
 use aya_ebpf::{EbpfContext as _, bpf_f_adj_room_encap_l2};
 
+use crate::entry::Exit;
 use crate::packet::{ETHERNET, Frame, HEADERS, OUTER, Outer, PADDING};
 
 /// Also clears the offload state of a UDP tunnel, which would corrupt the packet wherever it is
@@ -59,9 +61,21 @@ impl Skb {
         field!(self.mark)
     }
 
+    /// Returns the interface at which it is, with its mark and its priority.
     #[inline(always)]
-    pub fn priority(self) -> u32 {
-        field!(self.priority)
+    pub fn exit(self) -> Exit {
+        Exit {
+            port: self.interface(),
+            mark: self.mark(),
+            priority: field!(self.priority),
+        }
+    }
+
+    /// Returns the hash from which a VXLAN device derives the source port.
+    #[inline(always)]
+    pub fn flow_hash(self) -> u32 {
+        // SAFETY: the helper takes no pointer but the context.
+        unsafe { bpf_get_hash_recalc(self.0) }
     }
 
     #[inline(always)]
@@ -206,11 +220,22 @@ impl Skb {
 
     /// Returns the verdict that sends it by an interface, through its tc filters, qdisc and taps.
     #[inline(always)]
-    pub fn redirect(self, interface: u32, mark: u32, priority: u32) -> i32 {
-        field!(self.mark = mark);
-        field!(self.priority = priority);
+    pub fn send(self, exit: Exit) -> i32 {
+        self.redirect(exit, 0)
+    }
+
+    /// Returns the verdict that lets an interface receive it, through its taps and tc filters.
+    #[inline(always)]
+    pub fn receive(self, exit: Exit) -> i32 {
+        self.redirect(exit, BPF_F_INGRESS.into())
+    }
+
+    #[inline(always)]
+    fn redirect(self, exit: Exit, flags: u64) -> i32 {
+        field!(self.mark = exit.mark);
+        field!(self.priority = exit.priority);
         // SAFETY: the helper takes no pointer.
-        unsafe { bpf_redirect(interface, 0) as i32 }
+        unsafe { bpf_redirect(exit.port, flags) as i32 }
     }
 }
 

@@ -1,239 +1,219 @@
-//! Keeps the programs on the busy interfaces, except where a hit would skip something.
+//! Tells the programs about the interfaces, and keeps them on the NICs that VXLAN uses. No hit may
+//! skip what another program has put on an interface:
 //!
 //! | If | then |
 //! |---|---|
-//! | a port or a NIC has another program's ingress filter, as for a shaper | nothing hits there |
-//! | the VXLAN device has such a filter, an egress filter or a qdisc | no hit skips that device |
+//! | a port has another program's filter, as for a shaper | no flow from or to it is admitted |
+//! | a NIC has such an ingress filter | the VXLAN device receives from it |
+//! | the VXLAN device has a qdisc, or is captured | it sends all frames itself |
 //! | the bridge is promiscuous, as during `weft capture` | nothing hits at all |
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
-use std::io::{self, Seek as _};
+use std::io;
+use std::net::Ipv4Addr;
 use std::os::fd::BorrowedFd;
 
 use aya::programs::tc::SchedClassifierLink;
 use netlink_packet_route::tc::TcHandle;
 
 use super::netlink::{Link, Netlink};
-use super::programs::{Program, Programs};
+use super::programs::{Pause, Program, Programs};
 use crate::Bridge;
-use crate::busy::{Activity, packet_counters};
-use crate::entry::{Counters, Request};
+use crate::entry::Request;
 use crate::packet::PADDING;
 
-/// The most containers' ports, and the most NICs, that have the programs. Each makes the router's
-/// exit some 25 ms longer.
-const PORTS: usize = 16;
+/// The most NICs that have the programs. Each makes the router's exit some 50 ms longer.
 const NICS: usize = 4;
-/// Of this many busy interfaces that are no ports, the NICs are picked.
-const CANDIDATES: usize = 32;
+/// After this many ticks, the routes to the peers are looked up again.
+const ROUTE_TICKS: u32 = 10;
 
-/// The names of the busy interfaces.
-#[derive(Debug, Default, PartialEq, Eq)]
-struct Busy {
-    ports: Vec<String>,
-    uplinks: Vec<String>,
-    others: Vec<String>,
-}
-
-/// Where the programs belong, and what they must know about those interfaces.
+/// What the programs must know about the interfaces, and which NICs have them.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Plan {
-    programs: BTreeSet<(u32, Program)>,
     bridge: u32,
+    is_captured: bool,
     uplinks: [u32; 3],
-    vxlan: u32,
-    is_paused: bool,
+    vxlan: Link,
+    programs: BTreeSet<(u32, Program)>,
 }
 
 pub(super) struct Hooks {
+    pub(super) programs: Programs,
     bridge: Bridge,
     netlink: Netlink,
-    /// `/proc/net/dev`.
-    counters: File,
-    activity: Activity,
-    busy: Busy,
+    peers: BTreeSet<Ipv4Addr>,
+    /// The indexes of the interfaces that lead to them; `None` if those must be looked up.
+    routes: Option<BTreeSet<u32>>,
+    ticks: u32,
     /// Whether the plan may be out of date.
     is_due: bool,
     plan: Plan,
+    may_skip_vxlan: bool,
     links: BTreeMap<(u32, Program), SchedClassifierLink>,
+    /// For some ports, whether they have had only Weft's filters since the last change.
+    unfiltered: BTreeMap<u32, bool>,
 }
 
 impl Hooks {
-    pub(super) fn new(bridge: Bridge) -> io::Result<Self> {
+    pub(super) fn new(bridge: Bridge, programs: Programs) -> io::Result<Self> {
+        programs.change(|settings| settings.own_marks = bridge.marks);
         Ok(Self {
+            programs,
             bridge,
             netlink: Netlink::open()?,
-            counters: File::open("/proc/thread-self/net/dev")?,
-            activity: Activity::default(),
-            busy: Busy::default(),
-            is_due: false,
+            peers: BTreeSet::new(),
+            routes: None,
+            ticks: 0,
+            is_due: true,
             plan: Plan::default(),
+            may_skip_vxlan: false,
             links: BTreeMap::new(),
+            unfiltered: BTreeMap::new(),
         })
     }
 
-    /// Reads the packet counters of all interfaces.
-    pub(super) fn count_packets(&mut self, cache: &Counters) {
-        let rewound = self.counters.rewind();
-        let Ok(text) = rewound.and_then(|()| io::read_to_string(&self.counters)) else {
-            return;
-        };
-        let bridge = &self.bridge;
-        let past_vxlan = cache.sent.frames + cache.received.frames;
-        let counters = packet_counters(&text).map(|(name, packets)| {
-            let hidden = if name == bridge.vxlan { past_vxlan } else { 0 };
-            (name, packets + hidden)
-        });
-        self.activity.observe(counters);
-
-        let is_port = |name: &str| name.starts_with(&bridge.port_prefix);
-        let is_uplink = |name: &str| uplinks(bridge).contains(&name);
-        let is_other = |name: &str| !is_port(name) && !is_uplink(name) && name != bridge.name;
-        let mut busy = Busy {
-            ports: self.activity.busiest(PORTS, &self.busy.ports, is_port),
-            ..Busy::default()
-        };
-        if !busy.ports.is_empty() {
-            busy.uplinks = self.activity.busiest(usize::MAX, &[], is_uplink);
+    /// Takes the hosts to which the VXLAN device sends. Call it every second.
+    pub(super) fn tick(&mut self, peers: &BTreeSet<Ipv4Addr>) {
+        self.ticks += 1;
+        if *peers != self.peers || (self.ticks >= ROUTE_TICKS && !peers.is_empty()) {
+            self.ticks = 0;
+            self.peers.clone_from(peers);
+            self.routes = None;
+            self.is_due = true;
         }
-        if busy.uplinks.contains(&bridge.vxlan) {
-            let chosen = &self.busy.others;
-            busy.others = self.activity.busiest(CANDIDATES, chosen, is_other);
-        }
-        self.is_due |= busy != self.busy;
-        self.busy = busy;
     }
 
-    /// Returns the descriptor that is readable after a change of an interface, while that matters.
-    pub(super) fn changes(&self) -> Option<BorrowedFd<'_>> {
-        (!self.is_due && !self.busy.ports.is_empty()).then(|| self.netlink.changes())
+    /// Returns the descriptors that are readable while there is a request or a new change.
+    pub(super) fn events(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
+        let changes = (!self.is_due).then(|| self.netlink.changes());
+        [self.programs.requests()].into_iter().chain(changes)
     }
 
     /// Whether [`Self::converge`] has something to look at.
     pub(super) fn is_due(&mut self) -> bool {
-        self.is_due |= !self.busy.ports.is_empty() && self.netlink.has_changed();
+        if self.netlink.has_changed() {
+            self.is_due = true;
+            self.unfiltered.clear();
+        }
         self.is_due
     }
 
     /// Attaches and detaches programs. While the interfaces cannot be read, nothing hits.
-    pub(super) fn converge(&mut self, programs: &mut Programs) {
-        let plan = self.plan(programs.can_decapsulate());
+    pub(super) fn converge(&mut self) {
+        let plan = self.plan();
         self.is_due = plan.is_err();
-        let plan = plan.unwrap_or_else(|error| {
-            tracing::debug!(%error, "failed to read the interfaces for the flow cache");
-            Plan {
-                programs: self.plan.programs.clone(),
-                is_paused: true,
-                ..self.plan
+        let is_paused = plan.as_ref().map_or(true, |plan| plan.is_captured);
+        self.programs.maps.pause(Pause::Interfaces, is_paused);
+        let plan = match plan {
+            Ok(plan) => plan,
+            Err(error) => {
+                tracing::debug!(%error, "failed to read the interfaces for the flow cache");
+                return;
             }
-        });
-        if plan != self.plan {
-            programs.change(|settings| {
-                settings.uplinks = plan.uplinks;
-                settings.vxlan = plan.vxlan;
-                settings.paused = plan.is_paused.into();
-            });
-        }
-        self.links.retain(|hook, _| plan.programs.contains(hook));
-        for &(index, program) in &plan.programs {
-            if self.links.contains_key(&(index, program)) {
-                continue;
-            }
-            match programs.attach(program, index) {
+        };
+
+        let new = plan.programs.difference(&self.plan.programs);
+        for &(index, program) in new {
+            match self.programs.attach(program, index) {
                 Ok(link) => _ = self.links.insert((index, program), link),
                 Err(error) => tracing::debug!(%error, index, "failed to attach the flow cache"),
             }
         }
+        // The device copies a frame for an unknown address to all peers. Each copy must be seen.
+        let is_watched = |nic: &u32| self.links.contains_key(&(*nic, Program::NicOut));
+        let mut routes = self.routes.iter().flatten().peekable();
+        let may_skip_vxlan = routes.peek().is_some()
+            && routes.all(is_watched)
+            && !plan.vxlan.has_qdisc
+            // The bridge makes each port promiscuous once.
+            && plan.vxlan.promiscuity <= 1;
+
+        if plan != self.plan || may_skip_vxlan != self.may_skip_vxlan {
+            self.programs.change(|settings| {
+                settings.uplinks = plan.uplinks;
+                settings.vxlan = plan.vxlan.index;
+                settings.may_skip_vxlan = may_skip_vxlan.into();
+                settings.vxlan_port = plan.vxlan.port.into();
+                settings.source_port_span = plan.vxlan.source_port_span.into();
+            });
+        }
+        self.links.retain(|hook, _| plan.programs.contains(hook));
         self.plan = plan;
+        self.may_skip_vxlan = may_skip_vxlan;
     }
 
-    /// Whether a flow has the [source of a probe](Bridge::probe_prefix), as no container has.
-    pub(super) fn is_like_a_probe(&self, request: &Request) -> bool {
-        let header = request.after.ethernet.map(u32::to_ne_bytes);
-        header.as_flattened()[PADDING + 6..].starts_with(&self.bridge.probe_prefix)
-    }
-
-    /// Whether the bridge knows that the destination of a flow is behind its port. If it floods the
-    /// frames instead, the copy that counts may leave by a port without programs.
-    pub(super) fn is_forwarded(&self, request: &Request) -> bool {
+    /// Whether the ports of a flow allow it to hit.
+    ///
+    /// The programs must see all packets of its connection, which another filter may take from
+    /// them. And the bridge must know where its destination is: of a flooded frame, the copy that
+    /// counts may leave by a port without programs.
+    pub(super) fn can_serve(&mut self, request: &Request) -> bool {
         let header = request.after.ethernet.map(u32::to_ne_bytes);
         let destination = &header.as_flattened()[PADDING..][..6];
-        let port = self.netlink.port_of(self.plan.bridge, destination);
-        port.is_ok_and(|port| port == Some(request.port))
+        let exit = self.netlink.port_of(self.plan.bridge, destination);
+        exit.is_ok_and(|exit| exit == Some(request.ports[1]))
+            && request.ports.iter().all(|port| self.is_unfiltered(*port))
     }
 
-    fn plan(&self, can_decapsulate: bool) -> io::Result<Plan> {
+    fn is_unfiltered(&mut self, port: u32) -> bool {
+        if let Some(known) = self.unfiltered.get(&port) {
+            return *known;
+        }
+        let hooks = [TcHandle::MIN_INGRESS, TcHandle::MIN_EGRESS];
+        let is_ours = |hook| self.has_only_our_filters(port, hook).unwrap_or(false);
+        let is_unfiltered = hooks.into_iter().all(is_ours);
+        self.unfiltered.insert(port, is_unfiltered);
+        is_unfiltered
+    }
+
+    fn plan(&mut self) -> io::Result<Plan> {
         let mut plan = Plan::default();
-        let Some(bridge) = self.netlink.link(&self.bridge.name)? else {
+        let Some(bridge) = self.netlink.link_named(&self.bridge.name)? else {
             return Ok(plan);
         };
         plan.bridge = bridge.index;
-        plan.is_paused = bridge.is_promiscuous;
+        plan.is_captured = bridge.promiscuity > 0;
 
-        let port = |name: &str| -> io::Result<Option<Link>> {
-            let link = self.netlink.link(name)?;
-            Ok(link.filter(|link| link.controller == Some(bridge.index)))
-        };
-        for name in &self.busy.ports {
-            if let Some(link) = port(name)? {
-                self.add_port(&mut plan, link.index)?;
-            }
-        }
-        for (at, name) in uplinks(&self.bridge).into_iter().enumerate() {
-            let Some(link) = port(name)? else { continue };
+        let [second, third] = &self.bridge.other_uplinks;
+        for (at, name) in [&self.bridge.vxlan, second, third].into_iter().enumerate() {
+            let link = self.netlink.link_named(name)?;
+            let link = link.filter(|link| link.controller == Some(bridge.index));
+            let link = link.unwrap_or_default();
             plan.uplinks[at] = link.index;
-            if self.busy.uplinks.iter().any(|busy| busy == name)
-                && self.add_port(&mut plan, link.index)?
-                && name == self.bridge.vxlan
-                && !link.has_qdisc
-                && self.is_unfiltered(link.index, TcHandle::MIN_EGRESS)?
-            {
-                plan.vxlan = link.index;
+            if *name == self.bridge.vxlan {
+                plan.vxlan = link;
             }
         }
-        if plan.vxlan != 0 {
-            self.add_nics(&mut plan, can_decapsulate)?;
+        if plan.vxlan.index != 0 {
+            plan.programs = self.plan_nics()?;
         }
         Ok(plan)
     }
 
-    /// Returns whether packets can hit on this port.
-    fn add_port(&self, plan: &mut Plan, index: u32) -> io::Result<bool> {
-        plan.programs.insert((index, Program::PortOut));
-        let can_hit = self.is_unfiltered(index, TcHandle::MIN_INGRESS)?;
-        if can_hit {
-            plan.programs.insert((index, Program::PortIn));
-        }
-        Ok(can_hit)
-    }
-
-    /// Adds the busy Ethernet interfaces that have an IPv4 address, because VXLAN may use those.
-    fn add_nics(&self, plan: &mut Plan, can_decapsulate: bool) -> io::Result<()> {
-        let addressed = self.netlink.interfaces_with_ipv4()?;
-        let mut nics = Vec::new();
-        for name in &self.busy.others {
-            let link = self.netlink.link(name)?;
-            nics.extend(link.filter(|link| link.is_ethernet && addressed.contains(&link.index)));
-        }
-        for Link { index, .. } in nics.into_iter().take(NICS) {
-            plan.programs.insert((index, Program::NicOut));
-            if can_decapsulate && self.is_unfiltered(index, TcHandle::MIN_INGRESS)? {
-                plan.programs.insert((index, Program::NicIn));
+    fn plan_nics(&mut self) -> io::Result<BTreeSet<(u32, Program)>> {
+        let route = |peer: &Ipv4Addr| self.netlink.interface_to(*peer).ok();
+        let routes = self.routes.take();
+        let routes = routes.unwrap_or_else(|| self.peers.iter().filter_map(route).collect());
+        let mut programs = BTreeSet::new();
+        for &index in routes.iter().take(NICS) {
+            if self.netlink.link(index)?.is_none_or(|nic| !nic.is_ethernet) {
+                continue;
+            }
+            programs.insert((index, Program::NicOut));
+            // A tcx program runs before all filters.
+            if self.programs.can_decapsulate()
+                && self.has_only_our_filters(index, TcHandle::MIN_INGRESS)?
+            {
+                programs.insert((index, Program::NicIn));
             }
         }
-        Ok(())
+        self.routes = Some(routes);
+        Ok(programs)
     }
 
-    /// Whether a tc hook of an interface has no filters but Weft's own.
-    fn is_unfiltered(&self, index: u32, hook: u16) -> io::Result<bool> {
+    fn has_only_our_filters(&self, index: u32, hook: u16) -> io::Result<bool> {
         let priorities = self.netlink.filter_priorities(index, hook)?;
-        let own = self.bridge.filter_priority;
-        Ok(priorities.into_iter().all(|priority| priority == own))
+        let own = self.bridge.filter_priorities;
+        Ok(priorities.iter().all(|priority| own.contains(priority)))
     }
-}
-
-fn uplinks(bridge: &Bridge) -> [&str; 3] {
-    let [second, third] = &bridge.other_uplinks;
-    [&bridge.vxlan, second, third].map(String::as_str)
 }

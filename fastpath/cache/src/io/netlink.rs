@@ -1,30 +1,71 @@
 //! The cache's questions to rtnetlink. The kernel answers inside `send`, so they block only while
 //! another program changes an interface.
 
-use std::collections::BTreeSet;
 use std::io;
+use std::net::Ipv4Addr;
 use std::os::fd::{AsFd as _, BorrowedFd};
 
 use libc::NETLINK_ROUTE;
 use netlink_packet_core::{
     Emitable as _, NLM_F_DUMP, NLM_F_REQUEST, NetlinkBuffer, NetlinkMessage, NetlinkPayload,
 };
-use netlink_packet_route::address::AddressMessage;
-use netlink_packet_route::link::{LinkAttribute, LinkLayerType, LinkMessage};
+use netlink_packet_route::link::{
+    InfoData, InfoVxlan, LinkAttribute, LinkInfo, LinkLayerType, LinkMessage,
+};
 use netlink_packet_route::neighbour::{NeighbourAttribute, NeighbourMessage};
+use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteMessage};
 use netlink_packet_route::tc::{TcHandle, TcMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage as Message};
 use netlink_sys::{Socket, SocketAddr};
 
 /// What the cache must know about an interface.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Link {
     pub(super) index: u32,
     /// The index of the bridge whose port it is.
     pub(super) controller: Option<u32>,
     pub(super) is_ethernet: bool,
-    pub(super) is_promiscuous: bool,
+    /// How many users have asked it for all frames.
+    pub(super) promiscuity: u32,
     pub(super) has_qdisc: bool,
+    /// The UDP port of a VXLAN device, and the difference between its last and first source port.
+    pub(super) port: u16,
+    pub(super) source_port_span: u16,
+}
+
+impl Link {
+    fn decode(message: &LinkMessage) -> Self {
+        let mut link = Self {
+            index: message.header.index,
+            is_ethernet: message.header.link_layer_type == LinkLayerType::Ether,
+            ..Self::default()
+        };
+        for attribute in &message.attributes {
+            if let LinkAttribute::Controller(index) = attribute {
+                link.controller = Some(*index);
+            } else if let LinkAttribute::Promiscuity(users) = attribute {
+                link.promiscuity = *users;
+            } else if let LinkAttribute::Qdisc(kind) = attribute {
+                link.has_qdisc = kind != "noqueue";
+            } else if let LinkAttribute::LinkInfo(infos) = attribute {
+                infos.iter().for_each(|info| link.read_vxlan(info));
+            }
+        }
+        link
+    }
+
+    fn read_vxlan(&mut self, info: &LinkInfo) {
+        let LinkInfo::Data(InfoData::Vxlan(settings)) = info else {
+            return;
+        };
+        for setting in settings {
+            if let InfoVxlan::Port(port) = setting {
+                self.port = *port;
+            } else if let InfoVxlan::PortRange(range) = setting {
+                self.source_port_span = range.high.saturating_sub(range.low);
+            }
+        }
+    }
 }
 
 pub(super) struct Netlink {
@@ -58,26 +99,24 @@ impl Netlink {
         drain(&self.notifications)
     }
 
-    pub(super) fn link(&self, name: &str) -> io::Result<Option<Link>> {
+    pub(super) fn link(&self, index: u32) -> io::Result<Option<Link>> {
+        let mut request = LinkMessage::default();
+        request.header.index = index;
+        self.get_link(request)
+    }
+
+    pub(super) fn link_named(&self, name: &str) -> io::Result<Option<Link>> {
         let mut request = LinkMessage::default();
         let name = LinkAttribute::IfName(name.to_owned());
         request.attributes.push(name);
+        self.get_link(request)
+    }
+
+    fn get_link(&self, request: LinkMessage) -> io::Result<Option<Link>> {
         let Some(Message::NewLink(found)) = self.get(Message::GetLink(request))? else {
             return Ok(None);
         };
-        let mut link = Link {
-            index: found.header.index,
-            is_ethernet: found.header.link_layer_type == LinkLayerType::Ether,
-            ..Link::default()
-        };
-        for attribute in &found.attributes {
-            if let LinkAttribute::Controller(index) = attribute {
-                link.controller = Some(*index);
-            }
-            link.is_promiscuous |= matches!(attribute, LinkAttribute::Promiscuity(1..));
-            link.has_qdisc |= matches!(attribute, LinkAttribute::Qdisc(kind) if kind != "noqueue");
-        }
-        Ok(Some(link))
+        Ok(Some(Link::decode(&found)))
     }
 
     /// Returns the index of the port to which a bridge forwards frames for this MAC address.
@@ -94,16 +133,20 @@ impl Netlink {
         Ok(Some(found.header.ifindex))
     }
 
-    pub(super) fn interfaces_with_ipv4(&self) -> io::Result<BTreeSet<u32>> {
-        let mut request = AddressMessage::default();
-        request.header.family = AddressFamily::Inet;
-        let mut indexes = BTreeSet::new();
-        for row in self.ask(Message::GetAddress(request), NLM_F_DUMP)? {
-            if let Message::NewAddress(address) = row {
-                indexes.insert(address.header.index);
+    /// Returns the index of the interface by which the host sends to an address.
+    pub(super) fn interface_to(&self, address: Ipv4Addr) -> io::Result<u32> {
+        let mut request = RouteMessage::default();
+        request.header.address_family = AddressFamily::Inet;
+        request.header.destination_prefix_length = 32;
+        request.attributes = vec![RouteAttribute::Destination(RouteAddress::Inet(address))];
+        if let Some(Message::NewRoute(route)) = self.get(Message::GetRoute(request))? {
+            for attribute in route.attributes {
+                if let RouteAttribute::Oif(index) = attribute {
+                    return Ok(index);
+                }
             }
         }
-        Ok(indexes)
+        Err(io::ErrorKind::NetworkUnreachable.into())
     }
 
     /// Returns the priorities of the filters on a tc hook of an interface.

@@ -1,8 +1,8 @@
 //! Loads the eBPF object, and reads and writes its maps.
 
 use std::error::Error;
-use std::os::fd::{AsFd as _, BorrowedFd};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
+use std::sync::{Arc, Mutex};
 
 use aya::maps::{Array, Map, MapData, MapError, PerCpuArray, RingBuf};
 use aya::programs::tc::{SchedClassifierLink, TcAttach};
@@ -13,8 +13,8 @@ use caps::{CapSet, Capability};
 use rand::TryRng as _;
 use rand::rngs::SysRng;
 
-use super::sys;
-use crate::entry::{Counters, Request, Settings};
+use super::{lock, sys};
+use crate::entry::{Counters, LEASE, Request, Settings};
 
 const PROBE: &str = "probe";
 
@@ -24,8 +24,8 @@ pub enum Unavailable {
     /// The operator has turned it off.
     #[error("the setting flow-cache is false")]
     Disabled,
-    /// The kernel lacks tcx.
-    #[error("it needs Linux 6.6 or later")]
+    /// The kernel has rejected the programs, and is older than all that they are tested on.
+    #[error("it needs Linux 6.1 or later")]
     OldKernel,
     /// The programs rely on not being preempted.
     #[error("it does not run on a real-time kernel")]
@@ -46,6 +46,9 @@ impl Unavailable {
         let errno = cause.downcast_ref().and_then(std::io::Error::raw_os_error);
         if errno == Some(libc::EPERM) {
             return Self::NotPermitted;
+        }
+        if KernelVersion::current().is_ok_and(|found| found < KernelVersion::new(6, 1, 0)) {
+            return Self::OldKernel;
         }
         // The verifier's log is part of the error, and too long for a status.
         tracing::debug!(%error, "failed to load the flow cache");
@@ -80,30 +83,37 @@ impl Program {
     }
 }
 
+/// A reason why no packet may hit.
+#[derive(Clone, Copy)]
+pub(super) enum Pause {
+    /// The bridge is captured, or the interfaces cannot be read.
+    Interfaces = 1,
+    /// Another firewall must see every packet.
+    Firewall = 2,
+}
+
 /// The loaded programs, and their maps.
 pub struct Programs {
     object: Ebpf,
     requests: RingBuf<MapData>,
     grants: Array<MapData, u64>,
-    pub(super) shared: Arc<Shared>,
+    pub(super) maps: Arc<Maps>,
     can_decapsulate: bool,
 }
 
 /// The maps that several threads use.
-pub(super) struct Shared {
+pub(super) struct Maps {
     settings: Mutex<(Settings, Array<MapData, Settings>)>,
     counters: PerCpuArray<MapData, Counters>,
 }
 
 impl Programs {
-    /// Loads the programs, and attaches none.
+    /// Loads the programs, and attaches none. Before Linux 6.17, the verifier accepts them only
+    /// from a thread that also has `CAP_PERFMON`, or with `mitigations=off`.
     ///
     /// # Errors
     /// Says what this host or this thread lacks.
     pub fn load() -> Result<Self, Unavailable> {
-        if KernelVersion::current().is_ok_and(|found| found < KernelVersion::new(6, 6, 0)) {
-            return Err(Unavailable::OldKernel);
-        }
         let build = std::fs::read_to_string("/proc/sys/kernel/version").unwrap_or_default();
         if build.contains("PREEMPT_RT") {
             return Err(Unavailable::Realtime);
@@ -115,23 +125,32 @@ impl Programs {
 
         let bytes = aya::include_bytes_aligned!("../../programs.o");
         let mut object = Ebpf::load(bytes).map_err(Unavailable::failed)?;
-        for name in Program::ALL.map(Program::name).into_iter().chain([PROBE]) {
-            let loaded = classifier(&mut object, name).load();
-            loaded.map_err(Unavailable::failed)?;
-        }
+        // The router waits for this, and the verifier takes some 10 ms for each program.
+        std::thread::scope(|scope| {
+            let threads = Vec::from_iter(object.programs_mut().map(|(_, program)| {
+                let load = move || <&mut SchedClassifier>::try_from(program)?.load();
+                std::thread::Builder::new().spawn_scoped(scope, load)
+            }));
+            threads.into_iter().try_for_each(|thread| {
+                let loaded = thread.map_err(Unavailable::failed)?.join();
+                let loaded = loaded.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+                loaded.map_err(Unavailable::failed)
+            })
+        })?;
         let settings = Settings {
             seed: SysRng.try_next_u64().map_err(Unavailable::failed)?,
             ..Settings::default()
         };
-        let shared = Shared {
+        let maps = Maps {
             settings: Mutex::new((settings, take_map(&mut object, "SETTINGS")?)),
             counters: take_map(&mut object, "COUNTERS")?,
         };
-        shared.invalidate();
+        maps.change(|_| {});
+        maps.prolong();
         Ok(Self {
             requests: take_map(&mut object, "REQUESTS")?,
             grants: take_map(&mut object, "GRANTS")?,
-            shared: Arc::new(shared),
+            maps: Arc::new(maps),
             can_decapsulate: can_decapsulate(classifier(&mut object, PROBE)),
             object,
         })
@@ -148,8 +167,16 @@ impl Programs {
         classifier(&mut self.object, program.name())
     }
 
-    /// Attaches a program to the interface with this index, behind those of other owners. Dropping
-    /// the link detaches it.
+    /// Returns new descriptors of [`Program::PortIn`] and [`Program::PortOut`].
+    pub(super) fn for_ports(&mut self) -> Result<[OwnedFd; 2], ProgramError> {
+        let mut descriptor = |program| -> Result<_, ProgramError> {
+            Ok(self.get(program).fd()?.as_fd().try_clone_to_owned()?)
+        };
+        Ok([descriptor(Program::PortIn)?, descriptor(Program::PortOut)?])
+    }
+
+    /// Attaches a program to the NIC with this index, behind those of other owners. Dropping the
+    /// link detaches it. Kernels before Linux 6.6 refuse, because they lack tcx.
     pub(super) fn attach(
         &mut self,
         program: Program,
@@ -168,7 +195,7 @@ impl Programs {
 
     /// Changes the settings, and ends all entries.
     pub fn change(&self, change: impl FnOnce(&mut Settings)) {
-        self.shared.change(change);
+        self.maps.change(change);
     }
 
     /// Returns the descriptor that is readable while there are requests.
@@ -189,19 +216,44 @@ impl Programs {
     }
 }
 
-impl Shared {
-    pub(super) fn invalidate(&self) {
-        self.change(|_| {});
-    }
-
+impl Maps {
     /// Changes the settings, and ends all entries.
     pub(super) fn change(&self, change: impl FnOnce(&mut Settings)) {
-        let mut guard = self.settings.lock().unwrap_or_else(PoisonError::into_inner);
-        let (settings, map) = &mut *guard;
+        self.write(|settings| {
+            change(settings);
+            settings.generation = settings.generation.wrapping_add(1);
+        });
+    }
+
+    /// Lets the programs work for one more [`LEASE`].
+    pub(super) fn prolong(&self) {
+        self.write(|settings| settings.until = sys::monotonic_time() + LEASE);
+    }
+
+    /// Begins or ends a pause.
+    pub(super) fn pause(&self, reason: Pause, is_paused: bool) {
+        let bit = reason as u32;
+        let was_paused = lock(&self.settings).0.paused & bit != 0;
+        if is_paused != was_paused {
+            self.change(|settings| settings.paused ^= bit);
+        }
+    }
+
+    /// Has the ports drop the TCP packets with these [ports](Settings::held) that do not hit.
+    pub(super) fn hold(&self, ports: [u32; 2]) -> Held<'_> {
+        self.write(|settings| {
+            settings.held = ports;
+            // The process may have been frozen since the last tick.
+            settings.until = sys::monotonic_time() + LEASE;
+        });
+        Held(self)
+    }
+
+    fn write(&self, change: impl FnOnce(&mut Settings)) {
+        let (settings, map) = &mut *lock(&self.settings);
         change(settings);
-        settings.generation = settings.generation.wrapping_add(1);
         if let Err(error) = map.set(0, settings, 0) {
-            tracing::warn!(%error, "failed to end the flow cache's entries, which expire soon");
+            tracing::warn!(%error, "failed to write the flow cache's settings, which expire soon");
         }
     }
 
@@ -217,6 +269,15 @@ impl Shared {
             }
         }
         sum
+    }
+}
+
+/// Lets a connection's packets pass again when it is dropped.
+pub(super) struct Held<'a>(&'a Maps);
+
+impl Drop for Held<'_> {
+    fn drop(&mut self) {
+        self.0.write(|settings| settings.held = [0; 2]);
     }
 }
 

@@ -120,3 +120,26 @@ fn the_outer_headers_of_one_frame_give_those_of_another() {
     }
     assert!(!Outer::fits(65_500));
 }
+
+#[test]
+fn reversed_ends_are_those_of_the_answer() {
+    let mut rng = StdRng::seed_from_u64(7);
+    for _ in 0..200 {
+        let mut bytes = draw(&mut rng);
+        bytes[6] &= !1;
+        let Some((_, packet)) = parse(&bytes) else {
+            continue;
+        };
+        let (addresses, length) = if packet.key.ends.is_ipv6() {
+            (22, 16)
+        } else {
+            (26, 4)
+        };
+        for (start, length) in [(0, 6), (addresses, length), (addresses + 2 * length, 2)] {
+            bytes[start..start + 2 * length].rotate_left(length);
+        }
+        let mut ends = packet.key.ends;
+        ends.reverse();
+        assert!(ends.is(&parse(&bytes).unwrap().1.key.ends), "{bytes:02x?}");
+    }
+}

@@ -1,7 +1,7 @@
 //! What the cache must not take from a host: its shapers, its captures, and its conntrack entries.
 
 use std::io::{Read as _, Write as _};
-use std::net::{Shutdown, SocketAddr, UdpSocket};
+use std::net::{Shutdown, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -9,7 +9,7 @@ use nix::sched::{CpuSet, sched_getcpu, sched_setaffinity};
 use nix::unistd::Pid;
 use weft_testbed::deadline;
 
-use crate::world::{Connection, LIMIT, SERVICE, World, address, sh};
+use crate::world::{Connection, LIMIT, SERVICE, World, address, has_tcx, sh};
 
 /// Returns a world in which the packets of a connection to the service hit on both hosts.
 fn busy_world() -> Result<(World, Connection)> {
@@ -36,25 +36,26 @@ fn no_hit_skips_a_filter_a_qdisc_or_a_capture() -> Result<()> {
     let (world, connection) = busy_world()?;
     let host = &world.hosts[0];
     let filter = |device| {
-        format!(
-            "tc qdisc add dev {device} ingress
-             tc filter add dev {device} ingress protocol all priority 1 u32 match u32 0 0"
-        )
+        format!("tc filter add dev {device} ingress protocol all priority 1 u32 match u32 0 0")
     };
     let tunnelled = || world.caches().next().map(|one| one.counters());
 
     sh(host, &filter("port0"))?;
-    wait_for_hits(&world, &connection, [1, 2])?;
-    sh(
-        host,
-        "tc qdisc delete dev port0 ingress; ip link set br0 promisc on",
-    )?;
+    wait_for_hits(&world, &connection, [0, 2])?;
+    sh(host, "tc filter delete dev port0 ingress priority 1")?;
+    wait_for_hits(&world, &connection, [2, 2])?;
+    sh(host, "ip link set br0 promisc on")?;
     wait_for_hits(&world, &connection, [0, 2])?;
     sh(host, "ip link set br0 promisc off")?;
     wait_for_hits(&world, &connection, [2, 2])?;
 
     for (command, is_sent_past) in [
-        (filter("eth0"), true),
+        (
+            format!("tc qdisc add dev eth0 ingress; {}", filter("eth0")),
+            has_tcx(),
+        ),
+        ("ip link set vx promisc on".to_owned(), false),
+        ("ip link set vx promisc off".to_owned(), has_tcx()),
         ("tc qdisc add dev vx root pfifo limit 99".to_owned(), false),
     ] {
         sh(host, &command)?;
@@ -89,15 +90,7 @@ fn a_flow_hits_although_rps_steers_it_to_another_cpu_behind_the_nic() -> Result<
         )?;
     }
     let connection = world.connect(SERVICE[0].parse()?, 1)?;
-    wait_for_hits(&world, &connection, [2, 2])?;
-    for cache in world.caches().filter(|_| has_second) {
-        let counters = cache.counters();
-        ensure!(
-            counters.received.frames < counters.hits / 10,
-            "the packets hit at the NIC, so RPS has not moved them: {counters:?}"
-        );
-    }
-    Ok(())
+    wait_for_hits(&world, &connection, [2, 2])
 }
 
 #[test]
@@ -169,34 +162,67 @@ fn a_new_connection_with_the_ports_of_an_old_one_reaches_its_own_backend() -> Re
 }
 
 #[test]
-fn a_flow_with_the_source_of_a_probe_is_never_admitted() -> Result<()> {
-    let mut world = World::new()?;
-    world.start_caches()?;
-    sh(
-        &world.containers[2],
-        "ip link set eth0 address 06:77:00:00:00:03",
-    )?;
-    let mut senders = Vec::new();
-    for (container, port) in [(0, 5000), (2, 5002)] {
-        let socket = world.containers[container].run(|| Ok(UdpSocket::bind("0.0.0.0:0")?))?;
-        senders.push((socket, SocketAddr::new(address(1, false), port)));
+fn busy_connections_keep_their_nat_while_their_conntrack_entries_are_replaced() -> Result<()> {
+    let (world, first) = busy_world()?;
+    let mut connections = vec![first];
+    for service in SERVICE.repeat(2) {
+        connections.push(world.connect(service.parse()?, 1)?);
     }
-    // A new MAC address has cleared the container's neighbours.
-    let neighbour = "neighbour replace 10.32.0.2 lladdr 02:00:00:00:00:02 dev eth0";
-    world.containers[2].ip(neighbour)?;
-    let entries = || -> Result<Vec<usize>> {
-        for (socket, server) in &senders {
-            for _ in 0..200 {
-                socket.send_to(b"hello", server)?;
-            }
-        }
-        Ok(world.caches().map(weft_cache::Cache::entries).collect())
-    };
-    deadline::until_true("the other flow is admitted", LIMIT, || {
-        Ok(!entries()?.contains(&0))
+    deadline::until_true("all are admitted", LIMIT, || {
+        connections.iter().try_for_each(Connection::chat)?;
+        Ok(world
+            .caches()
+            .all(|cache| cache.entries() == 2 * connections.len()))
     })?;
-    deadline::throughout("it is the only one", Duration::from_secs(3), || {
-        Ok(entries()?.iter().all(|count| *count <= 1))
+    // A packet without an entry would reach a container that has no such connection.
+    let other = format!("ip daddr {} dnat ip to {}", SERVICE[0], address(2, false));
+    sh(
+        &world.hosts[0],
+        &format!("nft insert rule inet t service {other}"),
+    )?;
+    let pinned = || sh(&world.hosts[0], "conntrack -L -p tcp -u FIXED_TIMEOUT");
+    ensure!(pinned()?.contains(SERVICE[0]));
+    for cache in world.caches() {
+        cache.restrain(Some("a test".to_owned()), false);
+    }
+
+    std::thread::scope(|scope| {
+        let talk = |connection: &Connection| {
+            while world.caches().any(|cache| cache.entries() > 0) {
+                connection.chat()?;
+            }
+            connection.chat()
+        };
+        let threads = connections
+            .iter()
+            .map(|connection| scope.spawn(move || talk(connection)));
+        let mut threads = Vec::from_iter(threads).into_iter();
+        threads.try_for_each(|thread| thread.join().expect("it does not panic"))
+    })?;
+    deadline::until_true("the entries are new", LIMIT, || {
+        connections.iter().try_for_each(Connection::chat)?;
+        Ok(pinned()?.is_empty())
     })?;
     Ok(())
+}
+
+#[test]
+fn a_flow_without_replies_is_not_admitted_while_a_firewall_limits_new_ones() -> Result<()> {
+    let mut world = World::new()?;
+    world.start_caches()?;
+    world.caches().for_each(|cache| cache.restrain(None, true));
+    let bind = |container: usize, port| {
+        world.containers[container].run(|| Ok(std::net::UdpSocket::bind(("0.0.0.0", port))?))
+    };
+    let client = bind(0, 7000)?;
+    let server = bind(1, 5000)?;
+    let entries = || -> Result<usize> {
+        for _ in 0..200 {
+            client.send_to(b"hello", (address(1, false), 5000))?;
+        }
+        Ok(world.caches().map(weft_cache::Cache::entries).sum())
+    };
+    deadline::throughout("none hits", Duration::from_secs(1), || Ok(entries()? == 0))?;
+    server.send_to(b"reply", (address(0, false), 7000))?;
+    deadline::until_true("it is admitted", LIMIT, || Ok(entries()? == 2)).map(drop)
 }

@@ -1,7 +1,5 @@
 //! The same traffic and the same changes, drawn from a seed, in a world with the cache and in one
 //! without. The same must arrive in both, byte for byte.
-//!
-//! `WEFT_SEED` is the first seed, and `WEFT_SEEDS` their number.
 
 use std::io::IoSliceMut;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -15,10 +13,11 @@ use nix::unistd::Pid;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
-use weft_cache::entry::{LIFETIME, WORTHWHILE};
+use weft_cache::entry::WORTHWHILE;
+use weft_cache::tunnel::LIFETIME;
 use weft_testbed::{deadline, frames};
 
-use crate::world::{Connection, GUEST, LIMIT, SERVICE, VNI, World, address, sh};
+use crate::world::{Connection, GUEST, LIMIT, SERVICE, VNI, World, address, has_tcx, seeds, sh};
 
 const CHANGES: usize = 40;
 const FIRST_PORT: u16 = 7000;
@@ -31,9 +30,7 @@ fn the_same_arrives_with_the_cache_and_without() -> Result<()> {
     cpu.set(sched_getcpu()?)?;
     sched_setaffinity(Pid::from_raw(0), &cpu)?;
 
-    let number = |name| std::env::var(name).map_or(Ok(1), |text| text.parse::<u64>());
-    let first = number("WEFT_SEED")?;
-    for seed in first..first + number("WEFT_SEEDS")? {
+    for seed in seeds()? {
         let mut history = Vec::new();
         let result = compare(seed, &mut history);
         result.with_context(|| format!("WEFT_SEED={seed}, after {history:#?}"))?;
@@ -67,12 +64,10 @@ fn compare(seed: u64, history: &mut Vec<Change>) -> Result<()> {
     };
 
     cached.world.start_caches()?;
-    deadline::until_true("both hosts send past the VXLAN device", LIMIT, || {
+    deadline::until_true("both levels hit on both hosts", LIMIT, || {
         ensure!(round(&cached, &plain, 0)? >= flows.len() * WORTHWHILE as usize);
-        Ok(cached
-            .world
-            .caches()
-            .all(|one| one.counters().sent.frames > 0))
+        let mut counters = cached.world.caches().map(weft_cache::Cache::counters);
+        Ok(counters.all(|counted| counted.hits > 0 && (counted.sent.frames > 0 || !has_tcx())))
     })?;
     // TCP alone can end that wait. A new UDP flow takes longer to get its entry.
     for _ in 0..5 {
@@ -185,6 +180,10 @@ impl Side {
             connection.echo(&noise[..rng.random_range(1..noise.len())])?;
             connection.chat()?;
         }
+        for service in SERVICE {
+            let short = self.world.connect(service.parse()?, 1)?;
+            short.echo(&noise[..rng.random_range(1..5000)])?;
+        }
 
         let mut arrivals = Vec::new();
         for (flow, socket) in flows.iter().zip(&self.clients) {
@@ -290,11 +289,14 @@ impl Change {
         let mtu = one_of(&["1300", "1400", "1450"]);
         let qdisc = one_of(&["tbf rate 100gbit burst 100m limit 100m", "pfifo", "noqueue"]);
         let backend = rng.random_range(2..=4);
-        match rng.random_range(0..15) {
+        match rng.random_range(0..16) {
             0 | 1 => Self::Own(host, rule("drop")),
             2 => Self::Foreign(host, rule("drop")),
             3 => Self::Own(host, rule(mangle)),
-            4 | 5 => Self::Own(host, "nft flush chain inet t drawn".to_owned()),
+            4 | 5 => Self::Own(
+                host,
+                "nft 'flush chain inet t drawn; flush chain bridge t drawn'".to_owned(),
+            ),
             6 => Self::Own(
                 0,
                 format!(
@@ -312,6 +314,13 @@ impl Change {
             12 => Self::Own(
                 home,
                 format!("bridge fdb flush dev br0 brport port{container} dynamic"),
+            ),
+            13 => Self::Own(
+                host,
+                format!(
+                    "nft add rule bridge t drawn udp {end} {port} \
+                       ether daddr set 02:00:00:00:00:0{backend}"
+                ),
             ),
             _ => Self::Forge(rng.random_range(0..5)),
         }

@@ -12,7 +12,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use weft_cache::{Program, Programs};
 use weft_testbed::{deadline, frames};
 
-use crate::world::{LIMIT, SERVICE, VNI, World, drop_privileges};
+use crate::world::{LIMIT, SERVICE, VNI, World, drop_privileges, sh};
 
 /// `TCX_NEXT` and `TCX_REDIRECT`.
 const NEXT: u32 = u32::MAX;
@@ -71,6 +71,12 @@ fn seal(frame: &mut [u8], at: usize) {
 #[test]
 fn without_an_entry_no_frame_is_touched() -> Result<()> {
     let mut programs = Programs::load()?;
+    programs.change(|settings| {
+        settings.until = u64::MAX;
+        settings.vxlan = 1;
+        settings.may_skip_vxlan = 1;
+        settings.vxlan_port = 6784;
+    });
     let mut rng = StdRng::seed_from_u64(1);
     for _ in 0..2000 {
         let payload = vec![0; rng.random_range(20..200)];
@@ -106,13 +112,19 @@ fn a_hit_has_the_bytes_of_the_path_and_any_other_header_misses() -> Result<()> {
     let reply = datagram([[0, 2], [0, 1]], [far, near], [5000, 7000], &payload);
     let delivered = datagram([[0, 2], [0, 1]], [service, near], [5000, 7000], &payload);
 
+    // For a kernel without tcx.
+    sh(&world.hosts[0], "tc qdisc add dev eth0 clsact")?;
+
     world.hosts[0].run(|| {
         drop_privileges()?;
         let mut programs = Programs::load()?;
         let [port, vxlan, nic] = ["port0", "vx", "eth0"].map(if_nametoindex);
         let [port, vxlan, nic] = [port?, vxlan?, nic?];
         programs.change(|settings| {
+            settings.until = u64::MAX;
             settings.vxlan = vxlan;
+            settings.may_skip_vxlan = 1;
+            settings.vxlan_port = 6784;
             settings.uplinks[0] = vxlan;
         });
         for (program, interface, way) in [
@@ -125,19 +137,27 @@ fn a_hit_has_the_bytes_of_the_path_and_any_other_header_misses() -> Result<()> {
             programs.get(program).attach(interface, way)?;
         }
 
+        // Each has the number of bytes that select its entry. A frame's way out depends on few.
         let mut cases = vec![
-            (Program::PortIn, port, request, tunnelled(1, 2, &sent)),
-            (Program::PortIn, vxlan, reply.clone(), delivered.clone()),
+            (Program::PortIn, port, request, sent.clone(), 42),
+            (Program::PortIn, vxlan, reply.clone(), delivered, 42),
+            (
+                Program::PortOut,
+                vxlan,
+                sent.clone(),
+                tunnelled(1, 2, &sent),
+                6,
+            ),
         ];
         if programs.can_decapsulate() {
-            cases.push((Program::NicIn, nic, tunnelled(2, 1, &reply), delivered));
+            cases.push((Program::NicIn, nic, tunnelled(2, 1, &reply), reply, 50));
         }
-        for (program, index, frame, expected) in cases {
+        for (program, index, frame, expected, key_length) in cases {
             if program == Program::NicIn {
                 programs.get(program).attach(c"eth0", Ingress)?;
             }
             let inner = frame.len() - 42 - payload.len();
-            for bit in 0..(inner + 42) * 8 {
+            for bit in 0..key_length * 8 {
                 let mut other = frame.clone();
                 other[bit / 8] ^= 1 << (bit % 8);
                 // The IP identification and the UDP checksum differ within a flow.
@@ -177,6 +197,9 @@ fn a_hit_has_the_bytes_of_the_path_and_any_other_header_misses() -> Result<()> {
                     "{program:?}, bit {bit}"
                 );
             }
+            programs.change(|settings| settings.until = 0);
+            ensure!(run(&mut programs, program, index, &frame)? == (NEXT, frame));
+            programs.change(|settings| settings.until = u64::MAX);
         }
         Ok(())
     })

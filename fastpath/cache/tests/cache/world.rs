@@ -7,11 +7,19 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
+use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
+use aya::util::KernelVersion;
 use caps::{CapSet, Capability};
+use netlink_packet_core::{Emitable as _, NLM_F_CREATE, NLM_F_REQUEST, NetlinkMessage};
+use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::tc::{
+    TcAttribute, TcBpfFlags, TcFilterBpfOption, TcHandle, TcMessage, TcOption,
+};
+use nix::net::if_::if_nametoindex;
 use nix::sys::socket::{setsockopt, sockopt};
 use weft_cache::{Bridge, Cache, Service};
 use weft_testbed::Netns;
@@ -41,10 +49,12 @@ table inet t {
     ct state invalid counter drop
     jump drawn; }
   chain drawn { }
-}";
+}
+table bridge t { chain drawn { type filter hook prerouting priority 300; }; }";
 
 pub(crate) struct World {
-    services: Vec<Service>,
+    /// The cache of each host, and its programs for ports.
+    services: Vec<(Service, [OwnedFd; 2])>,
     pub(crate) hosts: Vec<Netns>,
     pub(crate) containers: Vec<Netns>,
     /// The host of each container.
@@ -109,13 +119,14 @@ impl World {
              neighbour add 10.99.0.{other} lladdr 02:00:00:00:99:0{other} dev eth0
              link add br0 address 02:00:00:00:00:f{own} type bridge mcast_snooping 0
              link add vx mtu 1450 type vxlan id {VNI} remote 10.99.0.{other} dstport 6784 \
-               nolearning noudpcsum df set ttl 64
+               srcport 512 1023 nolearning noudpcsum df set ttl 64
              link set vx master br0 up
              link set br0 up
              address add 10.32.0.24{own}/24 dev br0
              address add fd00::f{own}/64 dev br0
              route add default dev eth0
              route add fd96::/64 dev br0\n{}END
+             tc qdisc add dev vx clsact
              nft '{RULES}'",
             neighbours("br0"),
         );
@@ -132,6 +143,7 @@ impl World {
             "ip link delete eth0 2>/dev/null || true
              ip link add eth0 address 02:00:00:00:00:0{own} mtu 1450 type veth \
                peer port{container} mtu 1450 netns {name}
+             tc -n {name} qdisc add dev port{container} clsact
              ip -n {name} link set port{container} master br0 up
              ip -batch - <<END
              link set eth0 up
@@ -143,6 +155,9 @@ impl World {
             neighbours("eth0"),
         );
         sh(&self.containers[container], &script)?;
+        if let Some((_, programs)) = self.services.get(host) {
+            add_filters(&self.hosts[host], &format!("port{container}"), programs)?;
+        }
         // The bridge uses a port only once the kernel has noticed its carrier.
         weft_testbed::deadline::until_true("the port forwards", LIMIT, || {
             let shown = self.hosts[host].ip(&format!("-d link show port{container}"))?;
@@ -166,33 +181,41 @@ impl World {
     /// Starts the caches of both hosts, or starts them again.
     pub(crate) fn start_caches(&mut self) -> Result<()> {
         self.services.clear();
-        for host in &self.hosts {
-            let service = host.run(|| {
-                drop_privileges()?;
-                Ok(Service::start(Some(Bridge {
-                    name: "br0".to_owned(),
-                    port_prefix: "port".to_owned(),
-                    vxlan: "vx".to_owned(),
-                    other_uplinks: ["v6", "sl"].map(str::to_owned),
-                    filter_priority: 7,
-                    marks: 0xf000_0000,
-                    probe_prefix: [0x06, 0x77],
-                }))?)
-            })?;
-            if let Some(reason) = service.cache().unavailable() {
-                return Err(anyhow!("the cache is off: {reason}"));
-            }
-            self.services.push(service);
+        (0..2).try_for_each(|_| self.start_next_cache())
+    }
+
+    /// Starts the cache of the first host that has none.
+    pub(crate) fn start_next_cache(&mut self) -> Result<()> {
+        let host = self.services.len();
+        let mut service = self.hosts[host].run(|| {
+            drop_privileges()?;
+            Ok(Service::start(Some(Bridge {
+                name: "br0".to_owned(),
+                vxlan: "vx".to_owned(),
+                other_uplinks: ["v6", "sl"].map(str::to_owned),
+                filter_priorities: [u16::MAX; 2],
+                marks: 0xf000_0000,
+            }))?)
+        })?;
+        let programs = service.take_port_programs();
+        let programs = programs.ok_or_else(|| anyhow!("off: {:?}", service.cache().reason()))?;
+        let peer = Ipv4Addr::new(10, 99, 0, if host == 0 { 2 } else { 1 });
+        service.cache().set_peers([peer].into());
+        let own = (0..4).filter(|container| self.homes[*container] == host);
+        for port in own.map(|at| format!("port{at}")).chain(["vx".to_owned()]) {
+            add_filters(&self.hosts[host], &port, &programs)?;
         }
+        self.services.push((service, programs));
         Ok(())
     }
 
+    /// Ends the caches. As a router that is killed, they leave their filters and their pins.
     pub(crate) fn stop_caches(&mut self) {
         self.services.clear();
     }
 
     pub(crate) fn caches(&self) -> impl Iterator<Item = &Cache> {
-        self.services.iter().map(Service::cache)
+        self.services.iter().map(|(service, _)| service.cache())
     }
 
     /// Returns the hits of each host.
@@ -202,7 +225,17 @@ impl World {
 
     /// Connects container 0 to an address, at which the container `server` must answer.
     pub(crate) fn connect(&self, address: IpAddr, server: usize) -> Result<Connection> {
-        let listener = self.containers[server].run(|| Ok(TcpListener::bind("[::]:0")?))?;
+        self.connect_at(address, server, 0)
+    }
+
+    /// Connects container 0 to an address and a port, or to any port if that is 0.
+    pub(crate) fn connect_at(
+        &self,
+        address: IpAddr,
+        server: usize,
+        port: u16,
+    ) -> Result<Connection> {
+        let listener = self.containers[server].run(|| Ok(TcpListener::bind(("::", port))?))?;
         // Its segments fit every MTU that a test sets.
         setsockopt(&listener, sockopt::TcpMaxSeg, &1000)?;
         let address = SocketAddr::new(address, listener.local_addr()?.port());
@@ -242,10 +275,59 @@ impl Connection {
     }
 }
 
-/// Leaves the calling thread only `CAP_BPF` to load the programs with, as the router has it.
+/// Gives a port the cache's programs as its last filters, as the router does.
+fn add_filters(host: &Netns, port: &str, programs: &[OwnedFd; 2]) -> Result<()> {
+    host.run(|| {
+        let socket = netlink_sys::Socket::new(libc::NETLINK_ROUTE)?;
+        for (hook, program) in [TcHandle::MIN_INGRESS, TcHandle::MIN_EGRESS]
+            .into_iter()
+            .zip(programs)
+        {
+            let mut filter = TcMessage::with_index(if_nametoindex(port)?.cast_signed());
+            filter.header.parent = TcHandle::new(u16::MAX, hook);
+            filter.header.handle = 1.into();
+            filter.header.info = u32::from(u16::MAX) << 16 | u32::from(3_u16.to_be());
+            let options = [
+                TcFilterBpfOption::ProgFd(program.as_raw_fd().cast_unsigned()),
+                TcFilterBpfOption::Flags(TcBpfFlags::DirectAction),
+            ];
+            filter.attributes = vec![
+                TcAttribute::Kind("bpf".to_owned()),
+                TcAttribute::Options(options.map(TcOption::Bpf).into()),
+            ];
+            let mut request = NetlinkMessage::from(RouteNetlinkMessage::NewFilter(filter));
+            request.header.flags = NLM_F_REQUEST | NLM_F_CREATE;
+            let mut bytes = Vec::new();
+            request.emit(&mut bytes)?;
+            socket.send(&bytes, 0)?;
+        }
+        // Only a failure has an answer.
+        socket.set_nonblocking(true)?;
+        ensure!(socket.recv_from_full().is_err(), "{port} refuses a filter");
+        Ok(())
+    })
+}
+
+/// Whether the kernel can give a NIC the programs, and so has the second level.
+pub(crate) fn has_tcx() -> bool {
+    KernelVersion::current().is_ok_and(|found| found >= KernelVersion::new(6, 6, 0))
+}
+
+/// Leaves the calling thread only the capabilities with which the router loads the programs.
 pub(crate) fn drop_privileges() -> Result<()> {
-    let kept = [Capability::CAP_BPF, Capability::CAP_NET_ADMIN];
+    let kept = [
+        Capability::CAP_BPF,
+        Capability::CAP_PERFMON,
+        Capability::CAP_NET_ADMIN,
+    ];
     Ok(caps::set(None, CapSet::Effective, &kept.into())?)
+}
+
+/// Returns the seeds of a generated test: `WEFT_SEED` is the first, and `WEFT_SEEDS` their number.
+pub(crate) fn seeds() -> Result<std::ops::Range<u64>> {
+    let number = |name| std::env::var(name).map_or(Ok(1), |text| text.parse::<u64>());
+    let first = number("WEFT_SEED")?;
+    Ok(first..first + number("WEFT_SEEDS")?)
 }
 
 pub(crate) fn address(container: usize, is_ipv6: bool) -> IpAddr {

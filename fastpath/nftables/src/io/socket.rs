@@ -15,7 +15,7 @@ use nix::sys::socket::{
 };
 use nix::sys::time::{TimeVal, TimeValLike};
 
-use crate::encode::{ACK, Batch, REQUEST};
+use crate::encode::{ACK, Batch, CREATE, REQUEST};
 use crate::uapi::{NFPROTO_UNSPEC, NFT_MSG_GETTABLE, NFTA_TABLE_NAME, NFTA_TABLE_OWNER, SUBSYSTEM};
 use crate::wire::{Attributes, Head, Message, Writer, messages, number};
 
@@ -39,6 +39,8 @@ const OWNER_INTERVAL: Duration = Duration::from_millis(5);
 /// `NLM_F_DUMP` and `NLM_F_DUMP_INTR`.
 const DUMP: u16 = 0x300;
 const INTERRUPTED: u16 = 0x10;
+/// `NLM_F_EXCL`.
+const EXCLUSIVE: u16 = 0x200;
 
 /// An nfnetlink socket in one network namespace.
 #[derive(Clone)]
@@ -192,6 +194,20 @@ impl Socket {
         self.request(kind, ACK, fill, |_| {})
     }
 
+    /// Deletes one object and creates another in one system call, which no signal can split.
+    /// Returns the result of the creation.
+    pub(crate) fn replace(
+        &self,
+        [delete, create]: [u16; 2],
+        old: impl FnOnce(&mut Attributes<'_>),
+        new: impl FnOnce(&mut Attributes<'_>),
+    ) -> io::Result<()> {
+        let mut writer = Writer::default();
+        writer.message(&self.head(delete, 0), old);
+        writer.message(&self.head(create, ACK | CREATE | EXCLUSIVE), new);
+        self.exchange(writer, |_| {})
+    }
+
     /// Requests a dump and calls `each` with the attributes of every entry.
     pub(crate) fn dump(
         &self,
@@ -222,20 +238,27 @@ impl Socket {
         kind: u16,
         flags: u16,
         fill: impl FnOnce(&mut Attributes<'_>),
-        mut each: impl FnMut(&Message<'_>),
+        each: impl FnMut(&Message<'_>),
     ) -> io::Result<()> {
-        let head = Head {
+        let mut writer = Writer::default();
+        writer.message(&self.head(kind, flags), fill);
+        self.exchange(writer, each)
+    }
+
+    fn head(&self, kind: u16, flags: u16) -> Head {
+        Head {
             kind: self.subsystem << 8 | kind,
             flags: flags | REQUEST,
             family: self.family,
             resource: 0,
-        };
-        let mut writer = Writer::default();
-        writer.message(&head, fill);
+        }
+    }
 
+    /// Sends requests, and reads the reply to the last one.
+    fn exchange(&self, mut writer: Writer, mut each: impl FnMut(&Message<'_>)) -> io::Result<()> {
         let mut next_sequence = self.lock();
-        let sequence = *next_sequence;
-        *next_sequence = writer.renumber(sequence);
+        *next_sequence = writer.renumber(*next_sequence);
+        let sequence = next_sequence.wrapping_sub(1);
         self.send(writer.bytes())?;
         let mut interrupted = false;
         self.receive(|message| {

@@ -1,5 +1,5 @@
-//! Keeps our tc filters on the bridge and its ports: those of the [latch](crate::Latch), and those
-//! that complete checksums.
+//! Keeps our tc filters on the bridge and its ports: those of the [latch](crate::Latch), those that
+//! complete checksums, and those of the flow cache.
 //!
 //! **Fragments.** A sender with `CAP_NET_RAW` chooses where its offloaded checksum is written. The
 //! kernel writes it when it fragments a reassembled packet again, after the policies, so it could
@@ -17,9 +17,12 @@
 //! fragments meanwhile. If the plugin adds an `ingress` qdisc, that ends the wait, and is replaced
 //! with a `clsact` that redirects as it did.
 
+mod flow_cache;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::net::IpAddr;
+use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
 use netlink_packet_route::link::{InfoKind, LinkAttribute};
@@ -39,6 +42,7 @@ use crate::names::BridgeName;
 use crate::pipeline::{FILTER_PRIORITY, route_marks_of};
 use crate::tracked::{Step, Tracked};
 use crate::uplink::UplinkPort;
+use flow_cache::CacheFilters;
 
 /// How long the plugins after ours may take to set a port up.
 const CHAIN_TIME: Duration = Duration::from_secs(4);
@@ -80,12 +84,23 @@ pub struct Filters {
     waiting: BTreeMap<String, Instant>,
     /// The nftables table for those ports.
     new_ports: Connection,
+    cache: CacheFilters,
 }
 
 impl Filters {
+    /// The priorities of our filters.
+    pub const PRIORITIES: [u16; 2] = [FILTER_PRIORITY, flow_cache::PRIORITY];
+
+    /// Has this process give every port the flow cache's programs for its ingress and its egress.
+    /// Without this call, it removes them.
+    pub fn use_flow_cache(programs: [OwnedFd; 2]) {
+        _ = flow_cache::PROGRAMS.set(programs);
+    }
+
     pub(crate) fn new(bridge: BridgeName, kernel: Kernel, session: &Session) -> Self {
         Self {
             new_ports: session.connect(new_ports::table_id(&bridge)),
+            cache: CacheFilters::new(route_marks_of(&bridge)),
             bridge,
             kernel,
             written: BTreeMap::new(),
@@ -105,6 +120,19 @@ impl Filters {
     /// next comparison is due, and restores them.
     pub async fn observe(&mut self, only: Option<u32>) {
         let indexes = only.map_or(0..=u32::MAX, |index| index..=index);
+        for index in self
+            .cache
+            .ports()
+            .into_iter()
+            .filter(|at| indexes.contains(at))
+        {
+            let name = format!("interface {index}");
+            let steps = self.cache.difference(&self.device(&name, index)).await;
+            if steps.is_ok_and(|steps| !steps.is_empty()) {
+                self.cache.forget(index);
+                self.latch = None;
+            }
+        }
         let written = self.written.range(indexes).map(|(at, role)| (*at, *role));
         for (index, role) in Vec::from_iter(written.filter(|(_, role)| *role != Role::Foreign)) {
             let name = format!("interface {index}");
@@ -142,6 +170,13 @@ impl Filters {
                 lines.extend(steps.iter().map(|step| format!("{step} on {name}")));
             }
         }
+        let cached = BTreeSet::from_iter(self.cache.ports());
+        for (index, name) in self.ports(links) {
+            if cached.contains(&index) {
+                let steps = self.cache.difference(&self.device(&name, index)).await?;
+                lines.extend(steps.iter().map(|step| format!("{step} on {name}")));
+            }
+        }
         Ok(lines)
     }
 
@@ -169,7 +204,7 @@ impl Filters {
     /// another program's qdisc, is left to the next comparison.
     pub async fn end_waits(&mut self, now: Instant) {
         let ended = Vec::from_iter(self.waiting.extract_if(.., |_, until| *until <= now));
-        if ended.is_empty() || !self.covers_ports() {
+        if ended.is_empty() || !(self.covers_ports() || CacheFilters::is_on()) {
             return;
         }
         for (host_veth, _) in ended {
@@ -200,24 +235,70 @@ impl Filters {
     /// Gives a container that has just been attached its qdisc, and the filters if its neighbours
     /// have them. A failure is left to the next comparison.
     pub async fn add_container(&mut self, host_veth: &str) {
-        let Some(latch) = self.latch.as_ref().filter(|latch| latch.covers_ports) else {
-            return self.prepare(host_veth).await;
+        let has_clsact = match self.latch.as_ref().filter(|latch| latch.covers_ports) {
+            Some(latch) => {
+                let role = self.container_role(latch, host_veth);
+                let result = self.add(host_veth, role, None).await;
+                result.inspect_err(|_| self.latch = None).is_ok()
+            }
+            None => self.prepare(host_veth).await,
         };
-        let role = self.container_role(latch, host_veth);
-        let result = self.add(host_veth, role, None).await;
-        if result.is_err() {
-            self.latch = None;
+        if let Some(index) = self.index(host_veth)
+            && has_clsact
+            && CacheFilters::is_on()
+        {
+            self.settle_cache(host_veth, index, Some(Qdisc::Clsact))
+                .await;
         }
     }
 
-    /// Gives a port an empty qdisc. A failure matters only once the port needs filters, and is
-    /// reported then.
-    async fn prepare(&mut self, name: &str) {
-        if let Some(index) = self.index(name)
-            && self.device(name, index).add_clsact().await.is_ok()
-        {
+    /// Writes or removes the flow cache's filters, on the ports that this process has yet to do.
+    async fn settle_ports(&mut self, links: &Desired) -> Result<(), Error> {
+        let mut ports = self.ports(links);
+        self.cache.retain(&ports.keys().copied().collect());
+        ports.retain(|index, name| {
+            !self.cache.is_settled(*index) && !self.waiting.contains_key(name)
+        });
+        if !ports.is_empty() {
+            let qdiscs = tc::qdiscs(&self.kernel).await?;
+            for (index, name) in ports {
+                self.settle_cache(&name, index, qdiscs.get(&index).copied())
+                    .await;
+            }
+        }
+        Ok(())
+    }
+
+    async fn settle_cache(&mut self, name: &str, index: u32, qdisc: Option<Qdisc>) {
+        let device = Device {
+            kernel: &self.kernel,
+            name,
+            index,
+        };
+        self.cache.settle(&device, qdisc).await;
+    }
+
+    /// Returns the names of the bridge's uplinks and containers' ports that exist, by ifindex.
+    fn ports(&self, links: &Desired) -> BTreeMap<u32, String> {
+        let uplinks = UplinkPort::ALL.map(|port| self.bridge.uplink(port));
+        let containers = links.ports.keys().map(|port| self.bridge.host_veth(port));
+        let names = uplinks.into_iter().chain(containers);
+        names
+            .filter_map(|name| Some((self.index(&name)?, name)))
+            .collect()
+    }
+
+    /// Gives a port an empty qdisc, and returns whether it has. A failure matters only once the
+    /// port needs the latch's filters, and is reported then.
+    async fn prepare(&mut self, name: &str) -> bool {
+        let Some(index) = self.index(name) else {
+            return false;
+        };
+        let is_added = self.device(name, index).add_clsact().await.is_ok();
+        if is_added {
             self.written.insert(index, Role::Foreign);
         }
+        is_added
     }
 
     /// Removes the filters that `latch` does not have. Call it before its tables stop marking
@@ -265,6 +346,7 @@ impl Filters {
                 self.prepare(&uplink).await;
             }
         }
+        errors.extend(self.settle_ports(links).await.err());
         errors.extend(self.write_new_ports().err());
         if !latch.completes_checksums && errors.is_empty() {
             errors.extend(self.remove_detour().await.err());
@@ -276,6 +358,10 @@ impl Filters {
     pub(crate) async fn teardown(&mut self) -> Result<(), Error> {
         self.new_ports.remove()?;
         self.retain(&BTreeSet::new()).await?;
+        for index in tc::qdiscs(&self.kernel).await?.into_keys() {
+            let name = format!("interface {index}");
+            self.cache.remove(&self.device(&name, index)).await?;
+        }
         self.remove_detour().await
     }
 

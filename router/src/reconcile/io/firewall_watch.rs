@@ -1,4 +1,5 @@
-//! Watches for chains of other firewalls that drop our packets.
+//! Watches for chains of other firewalls that drop our packets, or that the flow cache must not
+//! skip.
 //!
 //! iptables-legacy sends no notifications, so it has to be polled. Large rule sets are slow to read
 //! and must not delay containers, so the polling has its own thread.
@@ -10,7 +11,7 @@ use std::{io, thread};
 use ipnet::{IpNet, Ipv4Net};
 use tokio::sync::{mpsc, watch};
 use weft_api::Problem;
-use weft_fastpath::{NeededTraffic, OtherFirewalls};
+use weft_fastpath::{NeededTraffic, OtherFirewalls, VolatileRules};
 use weft_gossip::io::supervisor::Supervised;
 
 use crate::config::Config;
@@ -32,6 +33,8 @@ pub enum FirewallReport {
     Suspected,
     /// The complete list of chains that drop our packets.
     Confirmed(Vec<Problem>),
+    /// The rules that must see every packet have changed.
+    Volatile(VolatileRules),
 }
 
 /// The handle of the polling thread. Dropping the handle stops the thread.
@@ -126,6 +129,7 @@ fn run(needed: &watch::Receiver<NeededTraffic>, reports: &mpsc::Sender<FirewallR
     let _supervised = Supervised::blocking("the watcher of other firewalls");
     let mut evaluator = Evaluator::default();
     let mut reported = Vec::new();
+    let mut volatile = VolatileRules::default();
     let mut took = Duration::ZERO;
     while !reports.is_closed() {
         // Huge tables of iptables-legacy are read less often, so that this thread sleeps most of
@@ -136,6 +140,10 @@ fn run(needed: &watch::Receiver<NeededTraffic>, reports: &mpsc::Sender<FirewallR
         took = clock::now() - began;
 
         // A send fails only if the handle was dropped, which ends the loop.
+        if evaluator.volatile != volatile {
+            volatile.clone_from(&evaluator.volatile);
+            let _ = reports.blocking_send(FirewallReport::Volatile(volatile.clone()));
+        }
         if found != reported && !found.is_empty() {
             let _ = reports.blocking_send(FirewallReport::Suspected);
             clock::pause(CONFIRMATION);
@@ -154,6 +162,7 @@ fn run(needed: &watch::Receiver<NeededTraffic>, reports: &mpsc::Sender<FirewallR
 struct Evaluator {
     evaluated: Option<(OtherFirewalls, NeededTraffic)>,
     problems: Vec<Problem>,
+    volatile: VolatileRules,
     /// The number of polls since the last evaluation.
     polls: u32,
 }
@@ -176,6 +185,7 @@ impl Evaluator {
             let (firewalls, traffic) = &inputs;
             *self = Self {
                 problems: firewalls.diagnose(traffic)?,
+                volatile: firewalls.volatile_rules(traffic)?,
                 evaluated: Some(inputs),
                 polls: 0,
             };

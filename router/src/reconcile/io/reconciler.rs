@@ -14,6 +14,7 @@
 mod apply;
 mod drops;
 mod entries;
+mod flow_cache;
 mod inspect;
 mod latch;
 mod monitors;
@@ -106,6 +107,10 @@ pub fn spawn(
         Component::Sockets,
         listening.taken.problems(&desired.local.host),
     );
+    status
+        .problems
+        .set(Component::FlowCache, flow_cache::problem(&cache));
+    flow_cache::set_peers(&cache, &desired);
     let reconciler = Reconciler {
         drops: Drops::new(&fastpath.firewall),
         fastpath,
@@ -202,6 +207,9 @@ impl Reconciler {
     /// Applies the changed parts of the desired state, and reports the result.
     async fn apply_changes(&mut self, mut status: KernelStatus) {
         let mut changed = std::mem::take(&mut self.changed);
+        if flow_cache::has_other_peers(&changed) {
+            flow_cache::set_peers(&self.cache, &self.desired);
+        }
         check_interfaces(&mut self.fastpath, &self.desired, &mut changed).await;
         // New rules may need new accept rules in the FORWARD chains of other firewalls.
         self.is_forward_due |= (changed.tables || changed.links) && !changed.other_firewalls;
@@ -382,6 +390,9 @@ impl Reconciler {
                 self.status.problems.set(Component::OtherChains, problems);
                 self.report(KernelReport::Applied(self.status.clone()))
                     .await;
+            }
+            Wakeup::Firewalls(FirewallReport::Volatile(rules)) => {
+                self.cache.restrain(rules.established, rules.unanswered);
             }
             Wakeup::Resync => {
                 let entries = self.entries.is_due(&self.desired, &self.status.problems);

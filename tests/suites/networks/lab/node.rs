@@ -344,7 +344,7 @@ impl<'a> Node<'a> {
 
     /// Waits until no pod is so new that the guide exempts it from the promises about a flush.
     pub(super) fn wait_for_new_pods(&self) -> Result<()> {
-        let script = "has() { tc filter show dev $1 egress | grep -q bpf; }
+        let script = "has() { tc filter show dev $1 egress pref 7 | grep -q bpf; }
             has weft-sl || exit 0
             for port in $(ip -o link show master weft | grep -o 'wv[0-9a-z]*'); do has $port; done";
         deadline::until("all ports have their tc filters", LIMIT, || {
