@@ -65,6 +65,11 @@ impl Stale {
         );
     }
 
+    /// Removes and returns the `chosen` addresses of containers that have exited.
+    pub(crate) fn take_ended(&mut self, chosen: impl FnMut(&IpAddr) -> bool) -> BTreeSet<IpAddr> {
+        self.ended.extract_if(.., chosen).collect()
+    }
+
     /// Whether [`Self::contains`] needs the host's IP addresses.
     pub(crate) fn needs_host_addresses(&self) -> bool {
         !self.restored.is_empty() || self.reserved != Reserved::default()

@@ -1,4 +1,5 @@
-//! The host's connection tracking: its timeouts, and the ports of masqueraded connections.
+//! The host's connection tracking: its timeouts, the ports of masqueraded connections, and the
+//! entries of stopped containers.
 
 use std::time::Duration;
 
@@ -91,6 +92,48 @@ fn masquerade_takes_the_ephemeral_ports_of_the_host() -> Result<()> {
         for port in 3000..3040 {
             ensure!((20_000..=20_999).contains(&seen_from(port)?));
         }
+        Ok(())
+    })
+}
+
+#[test]
+fn a_large_table_loses_a_stopped_containers_entries_before_its_address_returns() -> Result<()> {
+    const OTHERS: u16 = 5000;
+    const TRACK: &str = "echo 600 >/proc/sys/net/netfilter/nf_conntrack_udp_timeout
+        nft 'table inet own { chain out { type filter hook output priority 0; ct state new; }; }'";
+    scenario(|fabric| {
+        let mut host = fabric.host("host1")?;
+        host.launch(&[])?;
+        host.wait_ready()?;
+        shell(&host, TRACK)?;
+        let socket = host.netns().run(|| bind_udp([127, 0, 0, 1], 0))?;
+        for port in 10_000..10_000 + OTHERS {
+            socket.send_to(b"", ("127.0.0.1", port))?;
+        }
+        let count = |address: &str| -> Result<usize> {
+            let script = format!("conntrack -L -p udp | grep -c '={address} ' || true");
+            Ok(shell(&host, &script)?.trim().parse()?)
+        };
+
+        // Each takes the address of the one before, while the last sweep is still recent.
+        let address = "10.32.0.77";
+        for number in 0..3 {
+            let id = format!("c{number}");
+            let mut container = fabric.container(&id)?;
+            host.attach_with(&mut container, &["--address", &format!("{address}/12")])?;
+            ensure!(count(address)? == 0, "{id} has inherited entries");
+            let insert = "conntrack -I -p udp -t 600 --sport 7 --dport 7";
+            let as_client_and_as_server = format!(
+                "{insert} -s {address} -d 192.0.2.1
+                 {insert} -s 192.0.2.2 -d 192.0.2.3 -r {address} -q 192.0.2.2 \
+                   --reply-port-src 7 --reply-port-dst 7"
+            );
+            shell(&host, &as_client_and_as_server)?;
+            ensure!(count(address)? == 2);
+            host.expect(&["detach", container.netns().name()])?;
+        }
+        deadline::until_true("the entries go", SOON, || Ok(count(address)? == 0))?;
+        ensure!(count("127.0.0.1")? >= usize::from(OTHERS));
         Ok(())
     })
 }

@@ -1,6 +1,8 @@
 //! Deletes conntrack entries that a change to containers, published ports, VIPs or subnet routes
 //! has made stale.
 
+mod sweeper;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
@@ -18,13 +20,18 @@ use crate::subnets::Bypassing;
 use crate::subnets::routing::HostRouting;
 use crate::vip::DesiredVips;
 use crate::vip::stale::StaleFlows;
+use sweeper::Sweeper;
 
+/// With more entries, a dump takes so long that no stop of a container waits for it.
+const LARGE_TABLE: u32 = 2000;
 const ENTRY_COUNT: &str = "/proc/sys/net/netfilter/nf_conntrack_count";
 
 /// Deletes stale conntrack entries.
 pub struct ConntrackCleaner {
     /// `None` on a kernel without netfilter, which has no conntrack table.
     kernel: Option<Arc<Conntrack>>,
+    /// `None` until a container stops while the table is large.
+    sweeper: Option<Sweeper>,
     /// The NAT state at the last cleanup.
     settled: Nat,
     /// The VIP state at the last cleanup, or `None` before the first one.
@@ -46,6 +53,7 @@ impl ConntrackCleaner {
     pub(super) fn open() -> Self {
         Self {
             kernel: Conntrack::open().ok().map(Arc::new),
+            sweeper: None,
             settled: Nat::default(),
             settled_vips: None,
             lacked_vip_rules: false,
@@ -103,7 +111,16 @@ impl ConntrackCleaner {
         routing: &HostRouting,
     ) -> Result<(), Error> {
         let subnets = &rules.subnets;
-        let nat_change = self.settle_nat(&rules.nat);
+        let mut nat_change = self.settle_nat(&rules.nat);
+        if let Some(stale) = &mut nat_change {
+            self.sweep_later(stale, &rules.nat);
+        }
+        let nat_change = nat_change.filter(|stale| *stale != Stale::default());
+        if let Some(sweeper) = &mut self.sweeper {
+            sweeper
+                .finish(|address| has_address(&rules.nat, address))
+                .await;
+        }
         let vip_change = self.settle_vips(rules);
         let routes = Bypassing::new(subnets, routing);
         let lacked_rules = self.lacked_subnet_rules && !subnets.routes.is_empty();
@@ -165,6 +182,19 @@ impl ConntrackCleaner {
         Ok(())
     }
 
+    /// Leaves the addresses of stopped containers to the sweeper, if the table is large.
+    fn sweep_later(&mut self, stale: &mut Stale, nat: &Nat) {
+        let Some(kernel) = self.kernel.as_ref().filter(|_| count() > LARGE_TABLE) else {
+            return;
+        };
+        if self.sweeper.is_none() {
+            self.sweeper = Sweeper::spawn(Arc::clone(kernel)).ok();
+        }
+        if let Some(sweeper) = &mut self.sweeper {
+            sweeper.add(stale.take_ended(|address| !has_address(nat, address)));
+        }
+    }
+
     /// Records the NAT state, and returns which entries have become stale since the last one.
     fn settle_nat(&mut self, nat: &Nat) -> Option<Stale> {
         let mut stale = Stale::between(&self.settled, nat, self.rewritten);
@@ -208,7 +238,17 @@ impl ConntrackCleaner {
 /// Whether the conntrack table has any entries. This check avoids dumping the table, which takes
 /// milliseconds even when it is empty.
 pub(super) fn has_entries() -> bool {
-    std::fs::read_to_string(ENTRY_COUNT).is_ok_and(|count| count.trim() != "0")
+    count() > 0
+}
+
+fn count() -> u32 {
+    let text = std::fs::read_to_string(ENTRY_COUNT).unwrap_or_default();
+    text.trim().parse().unwrap_or_default()
+}
+
+fn has_address(nat: &Nat, address: &IpAddr) -> bool {
+    let mut containers = nat.containers.values();
+    containers.any(|container| container.addresses.contains(address))
 }
 
 fn host_addresses() -> io::Result<BTreeSet<IpAddr>> {
