@@ -212,3 +212,6 @@ impl Feed {
         })
     }
 }
+
+#[cfg(test)]
+mod tests;

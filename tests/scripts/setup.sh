@@ -250,6 +250,10 @@ from_conda() { # TOOL
     --channel conda-forge "$1" && mkdir -p "$bin" && ln -sf "$prefix/bin/$1" "$bin/"
 }
 
+if [ "$part" = test-all ] && ! command -v traefik >/dev/null && ! from_conda traefik; then
+  fail "please install traefik or micromamba"
+fi
+
 if [ "$part" = workflows ] && ! command -v actionlint >/dev/null && ! from_conda actionlint; then
   fail "please install actionlint or micromamba"
 fi

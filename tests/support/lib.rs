@@ -10,6 +10,7 @@ pub mod chaos;
 pub mod cni;
 pub mod containerd;
 pub mod counters;
+pub mod discovery;
 pub mod disk;
 pub mod dns;
 pub mod docker;

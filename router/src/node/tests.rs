@@ -599,6 +599,7 @@ fn attaching_again_answers_the_same_and_other_addresses_are_refused() {
 }
 
 mod default_routes;
+mod discovery;
 mod docker;
 mod following;
 mod full_record;

@@ -14,6 +14,7 @@ use super::state::{LIMIT, State};
 use crate::containers::HostState;
 use crate::containers::attachments::{Attachment, LinkKey, Pod};
 use crate::containers::entries::Registered;
+use crate::containers::listings::Discoverable;
 use crate::peers::Launch;
 use crate::policy::SavedPolicies;
 use crate::policy::entries::AppliedPolicy;
@@ -181,6 +182,10 @@ impl Schema for Attachment {
         if let Some(pod) = &mut pod {
             pod.runtime = pod.runtime.confirmed_by(&wire.netns);
         }
+        // 0.3 saves no listing. The labels of `weft attach` imply it, and Docker sends it again.
+        let implied = weft_api::Listing::of(&wire.labels).filter(|_| pod.is_none());
+        let listing =
+            Option::<Discoverable>::from_wire(wire.listing)?.or(implied.map(Discoverable));
         Ok(Self {
             key: LinkKey {
                 id: wire.id,
@@ -193,7 +198,7 @@ impl Schema for Attachment {
             names: wire.names.into_iter().collect(),
             labels: wire.labels,
             image_labels: wire.image_labels.into_iter().collect(),
-            listing: Schema::from_wire(wire.listing)?,
+            listing,
             named_at: wire.named_at.map(Timestamp),
             default_route: wire.default_route,
             has_gateway: wire.has_gateway,

@@ -14,6 +14,7 @@ mod decisions;
 mod delivery;
 mod detached;
 mod discovery;
+mod discovery_socket;
 mod docker;
 mod doctor;
 mod drift;

@@ -36,8 +36,10 @@ const MULTICAST: &str = include_str!("../../../../tests/golden/0.1/entries/multi
 const SNAT: &str = include_str!("../../../../tests/golden/0.1/entries/snat.txt");
 const PORTS: &str = include_str!("../../../../tests/golden/0.3/entries/ports.txt");
 const HOST_EGRESS: &str = include_str!("../../../../tests/golden/0.3/entries/host-egress.txt");
+const LISTING: &str = include_str!("../../../../tests/golden/0.4/entries/listing.txt");
 /// Every golden file with entries.
 const FILES: &[&str] = &[
+    LISTING,
     MACHINE_NAME,
     HOST_EGRESS,
     PORTS,
@@ -50,6 +52,7 @@ const FILES: &[&str] = &[
     ROUTE_CHOICE,
     MULTICAST,
     SNAT,
+    include_str!("../../../../tests/golden/0.4/entries/host-networks.txt"),
     include_str!("../../../../tests/golden/0.1/entries/mesh.txt"),
     include_str!("../../../../tests/golden/0.1/entries/no-tunnel.txt"),
 ];
@@ -631,6 +634,23 @@ fn a_machine_name_keeps_its_meaning() {
     let mut golden = Golden::parse(MACHINE_NAME);
     let addresses = [parse("192.0.2.50"), parse("2001:db8::50")].into();
     golden.entry("machine-name", &"nas".to_owned(), &MachineName(addresses));
+    golden.finish();
+}
+
+#[test]
+fn a_listing_keeps_its_meaning() {
+    let mut golden = Golden::parse(LISTING);
+    let listing = weft_api::Listing {
+        id: "c1".into(),
+        name: "web".into(),
+        image: "nginx".into(),
+        created: 100,
+        network: "Proxy".into(),
+        labels: [("rule".into(), "a b".into())].into(),
+        ports: ["80/tcp".into()].into(),
+        has_health_check: true,
+    };
+    golden.entry("listing", &MAC, &Discoverable(listing));
     golden.finish();
 }
 
