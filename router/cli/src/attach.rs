@@ -190,7 +190,12 @@ pub(super) fn detach(context: &mut Context<'_>, arguments: Detach) -> Result<Exi
         resolver.remove();
     }
     resolver::remove_orphans();
-    context.show(response)
+    let Response::Done(messages) = response else {
+        return Err(CliError::Unexpected);
+    };
+    // The router has a message only if nothing was attached.
+    let changed = messages.is_empty();
+    context.show(Response::Written { changed, messages })
 }
 
 #[cfg(test)]

@@ -187,9 +187,19 @@ pub(super) fn forget(
     context: &mut Context<'_>,
     arguments: &PeerForget,
 ) -> Result<ExitCode, CliError> {
-    context.call_and_show(&Request::PeerForget {
-        peers: addresses(&arguments.peers),
-    })
+    let known = status(context)?.targets;
+    let all = addresses(&arguments.peers).into_iter();
+    let (peers, absent): (Vec<_>, Vec<_>) = all.partition(|peer| known.contains(peer));
+    let changed = !peers.is_empty();
+    let Response::Done(mut messages) = context.call(&Request::PeerForget { peers })? else {
+        return Err(CliError::Unexpected);
+    };
+    for peer in absent {
+        messages.push(format!(
+            "{peer} is not a dial target; `weft status targets` lists them"
+        ));
+    }
+    context.show(Response::Written { changed, messages })
 }
 
 pub(super) fn remove(

@@ -1,6 +1,6 @@
 //! `weft token`: issues, lists and revokes join tokens.
 
-use weft_api::{ListedToken, Request, Role, TokenState};
+use weft_api::{ListedToken, Request, Response, Role, TokenState};
 use weft_gossip::span;
 use weft_router::io::clock;
 
@@ -34,7 +34,12 @@ pub(crate) fn run(
         Some(TokenCommand::List) => context.output.text(&table(&peer::tokens(context)?))?,
         Some(TokenCommand::Revoke { id, signing }) => {
             let request = Request::TokenRevoke { id: id.to_string() };
-            return context.call_and_show(&signing.read()?.wrap(request));
+            let before = peer::tokens(context)?;
+            let Response::Done(messages) = context.call(&signing.read()?.wrap(request))? else {
+                return Err(CliError::Unexpected);
+            };
+            let changed = peer::tokens(context)? != before;
+            return context.show(Response::Written { changed, messages });
         }
     }
     Ok(ExitCode::Done)
