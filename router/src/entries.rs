@@ -4,20 +4,22 @@
 //! Cluster entries are the signed, last-writer-wins map of cluster-wide configuration. A *conflict*
 //! is a concurrent write that has lost. Only an *admin*, a host with the cluster secret, can sign.
 
+pub mod arguments;
+pub(crate) mod check;
+mod cluster_kind;
+pub mod configuration;
 pub mod kinds;
+pub mod places;
 
 use std::collections::BTreeSet;
 
 use weft_api::{Code, Problem, Remedy};
 use weft_gossip::{ClusterEntry, EntryChange, PeerName};
 
-use crate::containers::entries::Reservation;
-use crate::containers::machine_names::MachineName;
 use crate::peers::network::Network;
-use crate::policy::entries::AppliedPolicy;
-use crate::routes::entries::{RouteApproval, RouteWithdrawal};
-use crate::vip::entries::{Egress, HostEgress};
-use crate::vip::ports::Ports;
+use crate::vip::binding::FixedHost;
+pub use cluster_kind::Origin;
+use kinds::cluster_kind;
 pub(crate) use kinds::unreadable_cluster_entries;
 
 /// The most conflicts that `weft status` describes. The log has all.
@@ -30,30 +32,39 @@ const RENEW: &str = "`weft entries renew` on an admin";
 /// Returns the name of an entry or a tombstone, as `KIND/ID`.
 #[must_use]
 pub fn name(entry: &ClusterEntry) -> String {
-    if let Some(id) = entry.id::<AppliedPolicy>() {
-        format!("policy/{}", id.escape_debug())
-    } else if let Some((ports, _)) = Ports::read(entry) {
-        let protocol = ports.protocol.name().to_lowercase();
-        format!("publish/{}/{protocol}", ports.socket().escape_debug())
-    } else if let Some((name, is_ipv6)) = entry.id::<Egress>() {
-        format!(
-            "egress/{}/{}",
-            name.escape_debug(),
-            if is_ipv6 { "ipv6" } else { "ipv4" }
-        )
-    } else if let Some(name) = entry.id::<HostEgress>() {
-        format!("egress/{}/host", name.escape_debug())
-    } else if let Some((peer, (address, length))) = entry.id::<RouteApproval>() {
-        format!("route/{address}/{length}/{peer}")
-    } else if let Some((peer, (address, length))) = entry.id::<RouteWithdrawal>() {
-        format!("withdrawn-route/{address}/{length}/{peer}")
-    } else if let Some(name) = entry.id::<MachineName>() {
-        format!("name/{}", name.escape_debug())
-    } else if let Some(address) = entry.id::<Reservation>() {
-        format!("static-ip/{address}")
-    } else {
-        format!("unknown/{}", entry.kind())
-    }
+    let name = cluster_kind(entry.kind()).and_then(|kind| kind.name(entry));
+    name.unwrap_or_else(|| format!("unknown/{}", entry.kind()))
+}
+
+/// Returns the value of an entry for people; `None` if this version cannot read it.
+#[must_use]
+pub fn describe(entry: &ClusterEntry) -> Option<String> {
+    cluster_kind(entry.kind())?.describe(entry)
+}
+
+/// Returns where an entry comes from; `None` for an unknown kind.
+#[must_use]
+pub fn origin(entry: &ClusterEntry) -> Option<Origin> {
+    Some(cluster_kind(entry.kind())?.origin())
+}
+
+/// Returns the host that an entry names by its nickname, if it names one.
+#[must_use]
+pub fn host(entry: &ClusterEntry) -> Option<FixedHost> {
+    cluster_kind(entry.kind())?.host(entry)
+}
+
+/// Returns the tombstone that deletes an entry; `None` if this version cannot read its ID.
+#[must_use]
+pub fn tombstone(entry: &ClusterEntry) -> Option<ClusterEntry> {
+    cluster_kind(entry.kind())?.tombstone(entry)
+}
+
+/// Returns the tombstones of the entries that cannot be in force together with this one.
+#[must_use]
+pub fn excluded_by(entry: &ClusterEntry) -> Vec<ClusterEntry> {
+    let tombstones = cluster_kind(entry.kind()).and_then(|kind| kind.excludes(entry));
+    tombstones.unwrap_or_default()
 }
 
 /// Returns the nickname of the host on which an entry was written.

@@ -26,6 +26,7 @@ mod fixed;
 mod host_egress;
 mod hosts;
 mod lookup;
+mod overlaps;
 pub mod ports;
 mod view;
 

@@ -50,6 +50,13 @@ pub enum Response {
         /// Hints for the user.
         messages: Vec<String>,
     },
+    /// What the router would say to a change of cluster entries.
+    Checked {
+        /// The name of the entry that it would refuse, and the reason.
+        refusal: Option<(String, String)>,
+        /// Hints for the user.
+        messages: Vec<String>,
+    },
     /// Whether a connection is allowed.
     PolicyVerdict(PolicyVerdict),
     /// The connections most recently denied by policy, in their `Ord` order, which is oldest first.

@@ -121,6 +121,12 @@ pub enum Request {
         /// The encoded entries, in hex.
         entries: Vec<String>,
     },
+    /// Validate cluster entries as `SetClusterEntries` does, but write nothing. Any host may ask.
+    /// Answered with `Response::Checked`.
+    CheckClusterEntries {
+        /// The encoded entries, in hex.
+        entries: Vec<String>,
+    },
     /// Check that no entry that was written on this host has lost against a concurrent write, as
     /// far as this host knows by now. Answered with `Response::Done`.
     VerifyClusterEntries {

@@ -10,7 +10,7 @@ use weft_gossip::Target;
 
 use super::value::{AddressArgument, ContainerName, Id, Label, Subnet, Timeout};
 pub(super) use cluster::{
-    Egress, EntriesCommand, Name, NewToken, PolicyCommand, Publish, Renew, Route, Signing,
+    Apply, Egress, EntriesCommand, Name, NewToken, PolicyCommand, Publish, Renew, Route, Signing,
     TokenCommand,
 };
 pub(super) use launch::{Launch, RouterFlags, Setup};
@@ -211,6 +211,10 @@ pub(super) enum Command {
     Route(Route),
     /// List the DNS names of machines, or add one
     Name(Name),
+    /// Print all ports, egress, names, routes and policies as YAML
+    Export,
+    /// Apply such files to the cluster, all or nothing
+    Apply(Apply),
     /// Install or remove the CNI plugin on this host
     #[command(subcommand)]
     Cni(CniCommand),

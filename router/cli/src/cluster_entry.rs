@@ -26,13 +26,17 @@ impl Submitted {
         context: &mut Context<'_>,
         lines: Vec<String>,
     ) -> Result<ExitCode, CliError> {
+        let changed = self.changed;
+        let messages = [lines, self.verify(context)?].concat();
+        context.show(Response::Written { changed, messages })
+    }
+
+    /// Returns the router's messages, unless the change has lost against a concurrent one.
+    pub(super) fn verify(self, context: &Context<'_>) -> Result<Vec<String>, CliError> {
         context.call(&Request::VerifyClusterEntries {
             entries: self.entries,
         })?;
-        context.show(Response::Written {
-            changed: self.changed,
-            messages: [lines, self.messages].concat(),
-        })
+        Ok(self.messages)
     }
 }
 
@@ -49,13 +53,25 @@ pub(super) fn submit<F: RecordEntry>(
     submit_all(context, signing, entries)
 }
 
+/// Returns an entry, after the tombstones of those that cannot be in force together with it.
+pub(super) fn with_exclusions(entry: ClusterEntry) -> Vec<ClusterEntry> {
+    let mut change = weft_router::entries::excluded_by(&entry);
+    change.push(entry);
+    change
+}
+
+/// Encodes entries as the API carries them.
+pub(super) fn encode(entries: impl Iterator<Item = ClusterEntry>) -> Vec<String> {
+    entries.map(|entry| hex::encode(entry.encode())).collect()
+}
+
 /// Submits entries of any kinds as one change.
 pub(super) fn submit_all(
     context: &Context<'_>,
     signing: &Signing,
     entries: impl Iterator<Item = ClusterEntry>,
 ) -> Result<Submitted, CliError> {
-    let entries: Vec<String> = entries.map(|entry| hex::encode(entry.encode())).collect();
+    let entries = encode(entries);
     let request = signing.read()?.wrap(Request::SetClusterEntries {
         entries: entries.clone(),
     });

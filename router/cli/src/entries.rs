@@ -9,14 +9,7 @@ use std::collections::BTreeSet;
 use serde::Serialize;
 use weft_api::{EntryState, ListedEntry, Request, Response};
 use weft_gossip::ClusterEntry;
-use weft_gossip::schema::Read;
-use weft_router::containers::entries::Reservation;
-use weft_router::containers::machine_names::MachineName;
-use weft_router::entries::name;
-use weft_router::policy::entries::AppliedPolicy;
-use weft_router::routes::entries::{RouteApproval, RouteWithdrawal};
-use weft_router::vip::entries::{Egress, HostEgress};
-use weft_router::vip::ports::Ports;
+use weft_router::entries::{describe, name};
 
 use super::args::{EntriesCommand, Renew};
 use super::{Context, error::CliError, table::Table};
@@ -140,37 +133,12 @@ fn fetch(context: &Context<'_>) -> Result<(Option<String>, Vec<Row>), CliError> 
         let length = listed.entry.len() / 2;
         rows.push(Row {
             name: name(&entry),
-            value: summary(&entry).unwrap_or_else(|| format!("unreadable, {length} bytes")),
+            value: describe(&entry).unwrap_or_else(|| format!("unreadable, {length} bytes")),
             author: listed.author,
             awaits_signature: listed.awaits_signature,
         });
     }
     Ok((state.cluster_id, rows))
-}
-
-/// Summarizes the value of an entry; `None` if this version cannot read it.
-fn summary(entry: &ClusterEntry) -> Option<String> {
-    if let Some((_, Read::Present(AppliedPolicy(json)))) = entry.read() {
-        let policy: weft_policy::Object = serde_json::from_str(&json).ok()?;
-        Some(policy.name)
-    } else if let Some((ports, Ok(Some(published)))) = Ports::read(entry) {
-        let mark = crate::vip::local_mark(published.is_local);
-        Some(format!("{}{mark}", ports.target(&published)))
-    } else if let Some((_, Read::Present(Egress(address)))) = entry.read() {
-        Some(address.to_string())
-    } else if let Some((_, Read::Present(HostEgress(host)))) = entry.read() {
-        Some(host.nickname)
-    } else if let Some((_, Read::Present(Reservation { name, .. }))) = entry.read() {
-        Some(name)
-    } else if let Some((_, Read::Present(MachineName(addresses)))) = entry.read() {
-        Some(crate::name::joined(&addresses))
-    } else if let Some((_, Read::Present(RouteApproval))) = entry.read() {
-        Some("approved".to_owned())
-    } else if let Some((_, Read::Present(RouteWithdrawal))) = entry.read() {
-        Some("withdrawn".to_owned())
-    } else {
-        None
-    }
 }
 
 fn table<'a>(rows: impl ExactSizeIterator<Item = (&'a Row, &'static str)>) -> String {
@@ -191,6 +159,8 @@ fn table<'a>(rows: impl ExactSizeIterator<Item = (&'a Row, &'static str)>) -> St
 
 #[cfg(test)]
 mod tests {
+    use weft_router::policy::entries::AppliedPolicy;
+
     use super::*;
 
     fn policy(name: &str) -> ClusterEntry {

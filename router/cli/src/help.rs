@@ -9,7 +9,8 @@ const GROUPS: [(&str, &[&str]); 4] = [
     (
         "Everyday",
         &[
-            "status", "doctor", "ping", "attach", "detach", "publish", "policy", "peer",
+            "status", "doctor", "ping", "attach", "detach", "publish", "policy", "export", "apply",
+            "peer",
         ],
     ),
     (

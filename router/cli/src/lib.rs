@@ -16,6 +16,7 @@
     rustdoc::broken_intra_doc_links,
     reason = "the help shows optional parts in brackets"
 )]
+mod apply;
 mod args;
 mod attach;
 mod capture;
@@ -151,6 +152,7 @@ impl Context<'_> {
             | Response::PolicyVerdict(_)
             | Response::Denied(_)
             | Response::ClusterEntries(_)
+            | Response::Checked { .. }
             | Response::Token(_)
             | Response::Tokens(_)
             | Response::Joined { .. }
@@ -364,6 +366,8 @@ fn dispatch(
         Command::Ipam(command) => ipam::run(&mut context, command),
         Command::Cni(command) => cni::run(&mut context, command),
         Command::Policy(command) => policy::run(&mut context, command),
+        Command::Export => apply::export(&mut context),
+        Command::Apply(arguments) => apply::apply(&mut context, &arguments),
         Command::Publish(publish) => vip::publish(&mut context, publish),
         Command::Egress(egress) => vip::egress(&mut context, egress),
         Command::Name(arguments) => name::run(&mut context, &arguments),

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use weft_api::ApiError;
 use weft_gossip::schema::Read;
 use weft_router::containers::machine_names::MachineName;
 
@@ -17,7 +16,7 @@ pub(super) fn run(context: &mut Context<'_>, arguments: &Name) -> Result<ExitCod
         return list(context);
     };
     let addresses = BTreeSet::from_iter(arguments.addresses.iter().copied());
-    let line = match (arguments.remove, addresses.is_empty()) {
+    let mut line = match (arguments.remove, addresses.is_empty()) {
         (false, false) => format!("{name} resolves to {}", joined(&addresses)),
         (false, true) => {
             let text = format!("give {name} an address, or remove it with --remove");
@@ -27,10 +26,12 @@ pub(super) fn run(context: &mut Context<'_>, arguments: &Name) -> Result<ExitCod
     };
 
     let value = (!arguments.remove).then_some(MachineName(addresses));
+    if let Some(machine) = &value {
+        machine.validate(name)?;
+    }
     let submitted = cluster_entry::submit(context, &arguments.signing, &[(name.clone(), value)])?;
     if arguments.remove && !submitted.changed {
-        let text = format!("no machine is called {name}; `weft name` lists the names");
-        return Err(ApiError::failed(text).into());
+        line = format!("no machine is called {name}; `weft name` lists the names");
     }
     submitted.finish(context, vec![line])
 }
@@ -58,6 +59,6 @@ fn list(context: &mut Context<'_>) -> Result<ExitCode, CliError> {
     vip::list(context, &serde_json::json!({ "names": json }), &text)
 }
 
-pub(super) fn joined(addresses: &BTreeSet<IpAddr>) -> String {
+fn joined(addresses: &BTreeSet<IpAddr>) -> String {
     Vec::from_iter(addresses.iter().map(IpAddr::to_string)).join(", ")
 }

@@ -1,7 +1,7 @@
 //! `weft policy`: applies, removes, exports, lists and tests network policies.
 
 mod document;
-mod file;
+pub(crate) mod file;
 
 use std::collections::BTreeMap;
 
@@ -34,12 +34,16 @@ pub(super) fn run(context: &mut Context<'_>, command: PolicyCommand) -> Result<E
         } => {
             let namespace = namespace.map(String::from);
             let applied = Applied::fetch(context)?;
-            let change = if all {
+            let mut change = if all {
                 applied.remove_all(namespace.as_deref())
             } else {
                 applied.remove(&names, namespace.as_deref())?
             };
-            submit(context, change, Vec::new(), &signing)
+            let absent = change.extract_if(.., |id, _| !all && !applied.policies.contains_key(id));
+            let notes =
+                absent.map(|(id, _)| format!("there is no policy {id}; see `weft policy show`"));
+            let notes = notes.collect();
+            submit(context, change, notes, &signing)
         }
         PolicyCommand::Export => {
             let document = Manifest::export(&Applied::fetch(context)?.into_complete()?);
@@ -94,14 +98,14 @@ pub(super) fn run(context: &mut Context<'_>, command: PolicyCommand) -> Result<E
 type Change = BTreeMap<String, Option<AppliedPolicy>>;
 
 /// The content of [`Response::AppliedPolicies`].
-struct Applied {
+pub(super) struct Applied {
     policies: BTreeMap<String, Option<Object>>,
     /// Whether the router has enforced policies before, but no host has their entries any more.
     are_lost: bool,
 }
 
 impl Applied {
-    fn fetch(context: &Context<'_>) -> Result<Self, CliError> {
+    pub(super) fn fetch(context: &Context<'_>) -> Result<Self, CliError> {
         let Response::AppliedPolicies { policies, are_lost } =
             context.call(&Request::AppliedPolicies)?
         else {
@@ -110,7 +114,7 @@ impl Applied {
         Ok(Self { policies, are_lost })
     }
 
-    /// Returns the change that removes these policies. Fails if one does not exist.
+    /// Returns the change that removes these policies, whether or not they exist.
     fn remove(&self, names: &[String], namespace: Option<&str>) -> anyhow::Result<Change> {
         let mut change = Change::new();
         let default_namespace = namespace_name(namespace.unwrap_or(""));
@@ -119,6 +123,10 @@ impl Applied {
             anyhow::ensure!(
                 namespace.is_none_or(|given| given == own),
                 "{name} is not in the given --namespace"
+            );
+            anyhow::ensure!(
+                !own.is_empty() && !bare.is_empty(),
+                "'{name}' is no policy's name; write NAME or NAMESPACE/NAME"
             );
             let mut id = format!("{own}/{bare}");
             if !self.policies.contains_key(&id) && namespace.is_none() {
@@ -129,8 +137,8 @@ impl Applied {
                 }
             }
             anyhow::ensure!(
-                self.policies.contains_key(&id),
-                "there is no policy {id}, so nothing was removed; see `weft policy show`"
+                !self.are_lost || self.policies.contains_key(&id),
+                "this host has lost its policies, so {id} was not removed; see `weft status`"
             );
             change.insert(id, None);
         }
@@ -161,7 +169,7 @@ impl Applied {
 
     /// Returns all policies or an error, because restoring a partial export would allow the traffic
     /// that the missing policies deny.
-    fn into_complete(self) -> anyhow::Result<Vec<Object>> {
+    pub(super) fn into_complete(self) -> anyhow::Result<Vec<Object>> {
         anyhow::ensure!(
             !self.are_lost,
             "this host has lost its policies; see `weft status`"
@@ -316,7 +324,7 @@ mod tests {
         assert!(remove("db", Some("shop")).unwrap().keys().eq(["shop/db"]));
         assert!(remove("shop/db", Some("shop2")).is_err());
         assert!(
-            ["", "/db", "shop", "shop/"]
+            ["", "/db", "shop/"]
                 .iter()
                 .all(|name| remove(name, None).is_err())
         );

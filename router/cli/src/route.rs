@@ -21,12 +21,12 @@ pub(super) fn run(context: &mut Context<'_>, arguments: &Route) -> Result<ExitCo
 
     let subnet = subnet.trunc();
     let id = (peer_name(context, host)?, id_of(subnet));
-    // One entry is set and the other deleted. Deleting the approval alone would not stop an admin,
-    // which needs none.
-    let entries = [
-        ClusterEntry::new(&id, (!arguments.remove).then_some(&RouteApproval)),
-        ClusterEntry::new(&id, arguments.remove.then_some(&RouteWithdrawal)),
-    ];
+    // Deleting the approval would not stop an admin, which needs none.
+    let entries = cluster_entry::with_exclusions(if arguments.remove {
+        ClusterEntry::new(&id, Some(&RouteWithdrawal))
+    } else {
+        ClusterEntry::new(&id, Some(&RouteApproval))
+    });
     let submitted = cluster_entry::submit_all(context, &arguments.signing, entries.into_iter())?;
     let verb = if arguments.remove {
         "may no longer"

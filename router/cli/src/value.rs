@@ -1,8 +1,6 @@
 //! Command-line argument types. Parsing validates the syntax, so a malformed value is a usage error
 //! and never reaches the router.
 
-pub(super) mod vip;
-
 use std::{fmt, net::Ipv4Addr, str::FromStr, time::Duration};
 
 use ipnet::Ipv4Net;

@@ -1,18 +1,17 @@
 //! `weft publish` and `weft egress`: ingress and egress through a host's own addresses, or through
 //! virtual IPs (VIPs) in the hosts' LAN.
 
-use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::time::Duration;
 
 use weft_api::Status;
-use weft_gossip::{ClusterEntry, PeerName, is_private};
+use weft_gossip::ClusterEntry;
 
 use super::args::{Egress, Publish};
 use super::table::Table;
-use super::value::vip::{FullName, NamedPort, VipOrHost, VipPort};
 use super::{Context, cluster_entry, error::CliError, status};
 use crate::exit_code::ExitCode;
+use weft_router::entries::arguments::{FullName, VipOrHost, VipPort};
+use weft_router::entries::places;
 use weft_router::io::clock;
 use weft_router::vip::binding::FixedHost;
 use weft_router::vip::entries;
@@ -32,19 +31,9 @@ pub(super) fn publish(context: &mut Context<'_>, arguments: Publish) -> Result<E
     };
     let to = match (arguments.to, arguments.remove) {
         (_, true) => None,
-        (Some(NamedPort(_, first, Some(last))), false)
-            if last - first != ports.last - ports.first =>
-        {
-            return Err(CliError::Usage(format!(
-                "{ports} and {first}-{last} differ in length; give only the backend's first port"
-            )));
+        (Some(backend), false) => {
+            Some(places::backend(&ports, backend, arguments.local).map_err(CliError::Usage)?)
         }
-        (Some(NamedPort(name, port, _)), false) => Some(entries::Published {
-            name,
-            port,
-            is_local: arguments.local,
-            peer: None,
-        }),
         (None, false) => {
             return Err(CliError::Usage(format!(
                 "missing backend NAME:PORT, as in `weft publish {ports} web:8443`"
@@ -54,11 +43,10 @@ pub(super) fn publish(context: &mut Context<'_>, arguments: Publish) -> Result<E
 
     // Read before the change, after which a removed port looks like one that was never published.
     let before = status::get(context)?;
-    let at = resolve(ports.at.clone(), &before)?;
-    if let (Place::Vip(address), Place::Host(host), Some(_)) = (&ports.at, &at, &to) {
-        check_is_not_widened(*address, host, &before)?;
-    }
-    let peer = chosen_peer(&ports.at, &at, &before);
+    let (at, peer) = match to {
+        Some(_) => places::resolve_published(&ports.at, &before)?,
+        None => places::resolve(&ports.at, &before)?,
+    };
     let to = to.map(|to| entries::Published { peer, ..to });
     let ports = Ports { at, ..ports };
     let shown = ports.to_string();
@@ -87,72 +75,6 @@ pub(super) fn publish(context: &mut Context<'_>, arguments: Publish) -> Result<E
     submitted.finish(context, lines)
 }
 
-/// Replaces an address or the peer name of a host by its nickname. Anything else is left for the
-/// router to judge.
-fn resolve(place: Place, status: &Status) -> Result<Place, CliError> {
-    let own = &status.peer;
-    let peers = status.peers.iter();
-    let peers = peers.map(|peer| (&peer.nickname, &peer.name, &peer.underlay_addresses));
-    let hosts = peers.chain([(&own.nickname, &own.name, &own.underlay_addresses)]);
-    let meant = hosts.filter(|(nickname, name, addresses)| match &place {
-        Place::Host(word) => *name == word || nickname.eq_ignore_ascii_case(word),
-        Place::Vip(address) => addresses.contains(address),
-    });
-    let nicknames: BTreeSet<&str> = meant.map(|(nickname, ..)| nickname.as_str()).collect();
-
-    let published = status.published.iter().map(|line| line.address);
-    let mut vips = published.chain(status.egress.iter().map(|line| line.address));
-    let is_exact = match &place {
-        Place::Host(word) => nicknames.contains(word.as_str()),
-        Place::Vip(address) => vips.any(|vip| vip == *address),
-    };
-    match Vec::from_iter(nicknames)[..] {
-        _ if is_exact => Ok(place),
-        [] => Ok(place),
-        [only] => Ok(Place::Host(only.to_owned())),
-        ref several => {
-            let several = several.join(", ");
-            Err(anyhow::anyhow!("{place} may mean any of {several}; specify one of these").into())
-        }
-    }
-}
-
-/// Returns the peer that the user has picked by its peer name or address, which tell hosts of one
-/// nickname apart. `resolved` is the result of [`resolve`] for `typed`.
-fn chosen_peer(typed: &Place, resolved: &Place, status: &Status) -> Option<PeerName> {
-    if typed == resolved {
-        return None;
-    }
-    let own = &status.peer;
-    let peers = status.peers.iter();
-    let peers = peers.map(|peer| (&peer.name, &peer.underlay_addresses, peer.reachable));
-    let hosts = peers.chain([(&own.name, &own.underlay_addresses, true)]);
-    let mut meant = hosts.filter(|(name, addresses, is_reachable)| match typed {
-        Place::Host(word) => *name == word,
-        // A server that was installed anew has the address of its dead predecessor.
-        Place::Vip(address) => *is_reachable && addresses.contains(address),
-    });
-    match [meant.next(), meant.next()] {
-        [Some((name, ..)), None] => name.parse().ok(),
-        _ => None,
-    }
-}
-
-/// Refuses a private address of a host that has a public one too, where its ports would also open.
-fn check_is_not_widened(address: IpAddr, host: &str, status: &Status) -> Result<(), CliError> {
-    let peers = status.peers.iter().map(|peer| &peer.underlay_addresses);
-    let hosts = peers.chain([&status.peer.underlay_addresses]);
-    let mut all = hosts.filter(|own| own.contains(&address)).flatten();
-    match all.find(|own| is_private(address) && !is_private(**own)) {
-        Some(public) => Err(anyhow::anyhow!(
-            "{address} is an address of {host}, which may also open the port at {public}; \
-             specify {host} if you want that, or else an unused LAN address"
-        )
-        .into()),
-        None => Ok(()),
-    }
-}
-
 pub(super) fn egress(context: &mut Context<'_>, arguments: Egress) -> Result<ExitCode, CliError> {
     let Some(FullName(name)) = arguments.name else {
         let status = status::get(context)?;
@@ -166,15 +88,12 @@ pub(super) fn egress(context: &mut Context<'_>, arguments: Egress) -> Result<Exi
     }
     let before = status::get(context)?;
     let typed = arguments.address.map(|VipOrHost(at)| at);
-    let given = typed.clone().map(|at| resolve(at, &before)).transpose()?;
-    let both = typed.as_ref().zip(given.as_ref());
-    let peer = both.and_then(|(typed, given)| chosen_peer(typed, given, &before));
+    let resolved = typed.map(|at| places::resolve(&at, &before)).transpose()?;
+    let (given, peer) = resolved.unzip();
     let new = given.clone().filter(|_| !arguments.remove);
     let own = Vec::from_iter(before.egress.iter().filter(|line| line.name == name));
     let is_unknown = new.is_none() && own.is_empty();
 
-    // A name has either a host, or one VIP for each IP version. A tombstone for the host is written
-    // only if there is one, because an older router does not know its kind.
     let host = own.iter().find_map(|line| line.fixed_host.as_ref());
     if let (Some(Place::Host(named)), Some(host), true) = (&given, host, arguments.remove)
         && named != host
@@ -182,24 +101,21 @@ pub(super) fn egress(context: &mut Context<'_>, arguments: Egress) -> Result<Exi
         let text = format!("{name} leaves through {host}, not {named}; specify {host}, or no host");
         return Err(anyhow::anyhow!(text).into());
     }
-    let has_host = host.is_some();
     let of_host = |host: Option<entries::HostEgress>| ClusterEntry::new(&name, host.as_ref());
     let of_vip = |is_ipv6: bool, vip: Option<entries::Egress>| {
         ClusterEntry::new(&(name.clone(), is_ipv6), vip.as_ref())
     };
-    let no_host = has_host.then(|| of_host(None)).into_iter();
-    let no_vips = [false, true].map(|is_ipv6| of_vip(is_ipv6, None));
-    let change: Vec<ClusterEntry> = match (given, arguments.remove) {
-        (None, _) => no_host.chain(no_vips).collect(),
+    let change = match (given, arguments.remove) {
+        (None, _) => vec![of_host(None), of_vip(false, None), of_vip(true, None)],
         (Some(Place::Vip(vip)), true) => vec![of_vip(vip.is_ipv6(), None)],
-        (Some(Place::Host(_)), true) => no_host.collect(),
+        (Some(Place::Host(_)), true) => vec![of_host(None)],
         (Some(Place::Vip(vip)), false) => {
-            let entry = of_vip(vip.is_ipv6(), Some(entries::Egress(vip)));
-            no_host.chain([entry]).collect()
+            cluster_entry::with_exclusions(of_vip(vip.is_ipv6(), Some(entries::Egress(vip))))
         }
         (Some(Place::Host(nickname)), false) => {
-            let entry = of_host(Some(entries::HostEgress(FixedHost { nickname, peer })));
-            no_vips.into_iter().chain([entry]).collect()
+            let peer = peer.flatten();
+            let host = entries::HostEgress(FixedHost { nickname, peer });
+            cluster_entry::with_exclusions(of_host(Some(host)))
         }
     };
     let submitted = cluster_entry::submit_all(context, &arguments.signing, change.into_iter())?;

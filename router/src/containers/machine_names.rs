@@ -38,8 +38,11 @@ impl MachineName {
     /// The most addresses of a name. They fit a response of 512 bytes.
     const LIMIT: usize = 8;
 
-    /// Validates a new entry.
-    pub(crate) fn check(&self, name: &str, containers: &NameIndex) -> Result<(), ApiError> {
+    /// Validates a new entry by itself.
+    ///
+    /// # Errors
+    /// The name or an address is invalid, or there are too many addresses.
+    pub fn validate(&self, name: &str) -> Result<(), ApiError> {
         if machine_name(name).as_deref() != Ok(name) {
             let shown = name.escape_debug().to_string();
             return Err(ApiError::usage(format!(
@@ -47,7 +50,11 @@ impl MachineName {
             )));
         }
         if !(1..=Self::LIMIT).contains(&self.0.len()) {
-            let text = format!("{name} needs 1 to {} addresses", Self::LIMIT);
+            let text = format!(
+                "{name} needs 1 to {} addresses, not {}",
+                Self::LIMIT,
+                self.0.len()
+            );
             return Err(ApiError::usage(text));
         }
         let mut addresses = self.0.iter();
@@ -55,6 +62,11 @@ impl MachineName {
             let text = format!("{address} is no machine's address: give {name} a unicast one");
             return Err(ApiError::usage(text));
         }
+        Ok(())
+    }
+
+    /// Fails if a container has this name.
+    pub(crate) fn check_is_free(name: &str, containers: &NameIndex) -> Result<(), ApiError> {
         if containers.has(name) || containers.holders(name).next().is_some() {
             return Err(ApiError::failed(format!(
                 "a container is called {name}, and would hide the machine: choose another name, or \

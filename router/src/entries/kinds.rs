@@ -1,6 +1,8 @@
-//! Reads an entry of any kind, and reports the entries that this version of Weft cannot read.
+//! Lists the kinds of entries, and reports the entries that this version of Weft cannot read.
 
 use std::collections::BTreeSet;
+use std::marker::PhantomData;
+use std::sync::LazyLock;
 
 use weft_api::{Code, Problem};
 use weft_gossip::schema::Unreadable;
@@ -10,6 +12,7 @@ use weft_ipam::published::{AllocatorSummary, Denial, Query};
 use weft_ipam::ring::Segment;
 use weft_schema::Kind;
 
+use super::cluster_kind::{AnyKind, ClusterKind};
 use crate::containers::entries::{Container, Registered, Reservation};
 use crate::containers::listings::Discoverable;
 use crate::containers::machine_names::MachineName;
@@ -32,55 +35,94 @@ use crate::vip::entries::{
 /// The most peers and the most cluster entries that `weft status` reports as unreadable.
 const REPORT_LIMIT: usize = 10;
 
+/// What this version knows of one kind of entry.
+struct Known {
+    reencode: fn(RawEntry<'_>) -> Result<Vec<u8>, Unreadable>,
+    /// `None` for a kind of record entry.
+    cluster: Option<&'static dyn AnyKind>,
+}
+
+fn record<K: RecordEntry>() -> Known {
+    Known {
+        reencode: |entry| entry.reencode::<K>(),
+        cluster: None,
+    }
+}
+
+fn cluster<K: ClusterKind>() -> Known {
+    Known {
+        cluster: Some(&PhantomData::<K>),
+        ..record::<K>()
+    }
+}
+
+/// The list of all kinds.
+fn known(number: u16) -> Option<Known> {
+    Some(match Kind::try_from(i32::from(number)).ok()? {
+        Kind::Offer => record::<Offer>(),
+        Kind::Endpoint => record::<Endpoint>(),
+        Kind::MulticastGroups => record::<MulticastGroups>(),
+        Kind::MachineName => cluster::<MachineName>(),
+        Kind::Container => record::<Container>(),
+        Kind::Listing => record::<Discoverable>(),
+        Kind::LinkQuality => record::<LinkQuality>(),
+        Kind::LinkRates => record::<LinkRates>(),
+        Kind::RelayedPeer => record::<RelayedPeer>(),
+        Kind::AllocatorSummary => record::<AllocatorSummary>(),
+        Kind::Segment => record::<Segment>(),
+        Kind::Query => record::<Query>(),
+        Kind::Denial => record::<Denial>(),
+        Kind::RemoveAfter => record::<RemoveAfter>(),
+        Kind::RemovalVote => record::<RemovalVote>(),
+        Kind::AppliedPolicy => cluster::<AppliedPolicy>(),
+        Kind::Published => cluster::<Published>(),
+        Kind::PublishedPorts => cluster::<PublishedPorts>(),
+        Kind::Forwarder => record::<Forwarder>(),
+        Kind::PortInquiry => record::<PortInquiry>(),
+        Kind::HostEgress => cluster::<HostEgress>(),
+        Kind::HostNetworks => record::<HostNetworks>(),
+        Kind::HostEgressUsers => record::<HostEgressUsers>(),
+        Kind::Egress => cluster::<Egress>(),
+        Kind::Candidate => record::<Candidate>(),
+        Kind::Inquiry => record::<Inquiry>(),
+        Kind::EgressUsers => record::<EgressUsers>(),
+        Kind::Denied => record::<Denied>(),
+        Kind::Reservation => cluster::<Reservation>(),
+        Kind::HostPorts => record::<HostPorts>(),
+        Kind::PolicyState => record::<PolicyState>(),
+        Kind::VxlanSource => record::<VxlanSource>(),
+        Kind::Lease => record::<Lease>(),
+        Kind::HostProblems => record::<HostProblems>(),
+        Kind::Software => record::<Software>(),
+        Kind::Registration => record::<Registered>(),
+        Kind::ContainerMtu => record::<ContainerMtu>(),
+        Kind::RoutedSubnet => record::<RoutedSubnet>(),
+        Kind::RouteApproval => cluster::<RouteApproval>(),
+        Kind::RouteWithdrawal => cluster::<RouteWithdrawal>(),
+    })
+}
+
+/// Returns the kind of cluster entry with this number.
+pub(super) fn cluster_kind(number: u16) -> Option<&'static dyn AnyKind> {
+    known(number)?.cluster
+}
+
+/// Returns all kinds of cluster entry.
+pub(super) fn cluster_kinds() -> impl Iterator<Item = &'static dyn AnyKind> {
+    static NUMBERS: LazyLock<Vec<u16>> = LazyLock::new(|| {
+        Vec::from_iter((0..=u16::MAX).filter(|number| cluster_kind(*number).is_some()))
+    });
+    NUMBERS.iter().copied().filter_map(cluster_kind)
+}
+
 /// Decodes an entry, and returns its value as this version would encode it; `None` for an unknown
 /// kind.
 #[must_use]
 pub fn reencode(entry: RawEntry<'_>) -> Option<Result<Vec<u8>, Unreadable>> {
-    let Ok(kind) = Kind::try_from(i32::from(entry.kind)) else {
-        return entry.reencode_mesh_kind();
-    };
-    Some(match kind {
-        Kind::Offer => entry.reencode::<Offer>(),
-        Kind::Endpoint => entry.reencode::<Endpoint>(),
-        Kind::MulticastGroups => entry.reencode::<MulticastGroups>(),
-        Kind::MachineName => entry.reencode::<MachineName>(),
-        Kind::Container => entry.reencode::<Container>(),
-        Kind::Listing => entry.reencode::<Discoverable>(),
-        Kind::LinkQuality => entry.reencode::<LinkQuality>(),
-        Kind::LinkRates => entry.reencode::<LinkRates>(),
-        Kind::RelayedPeer => entry.reencode::<RelayedPeer>(),
-        Kind::AllocatorSummary => entry.reencode::<AllocatorSummary>(),
-        Kind::Segment => entry.reencode::<Segment>(),
-        Kind::Query => entry.reencode::<Query>(),
-        Kind::Denial => entry.reencode::<Denial>(),
-        Kind::RemoveAfter => entry.reencode::<RemoveAfter>(),
-        Kind::RemovalVote => entry.reencode::<RemovalVote>(),
-        Kind::AppliedPolicy => entry.reencode::<AppliedPolicy>(),
-        Kind::Published => entry.reencode::<Published>(),
-        Kind::PublishedPorts => entry.reencode::<PublishedPorts>(),
-        Kind::Forwarder => entry.reencode::<Forwarder>(),
-        Kind::PortInquiry => entry.reencode::<PortInquiry>(),
-        Kind::HostEgress => entry.reencode::<HostEgress>(),
-        Kind::HostNetworks => entry.reencode::<HostNetworks>(),
-        Kind::HostEgressUsers => entry.reencode::<HostEgressUsers>(),
-        Kind::Egress => entry.reencode::<Egress>(),
-        Kind::Candidate => entry.reencode::<Candidate>(),
-        Kind::Inquiry => entry.reencode::<Inquiry>(),
-        Kind::EgressUsers => entry.reencode::<EgressUsers>(),
-        Kind::Denied => entry.reencode::<Denied>(),
-        Kind::Reservation => entry.reencode::<Reservation>(),
-        Kind::HostPorts => entry.reencode::<HostPorts>(),
-        Kind::PolicyState => entry.reencode::<PolicyState>(),
-        Kind::VxlanSource => entry.reencode::<VxlanSource>(),
-        Kind::Lease => entry.reencode::<Lease>(),
-        Kind::HostProblems => entry.reencode::<HostProblems>(),
-        Kind::Software => entry.reencode::<Software>(),
-        Kind::Registration => entry.reencode::<Registered>(),
-        Kind::ContainerMtu => entry.reencode::<ContainerMtu>(),
-        Kind::RoutedSubnet => entry.reencode::<RoutedSubnet>(),
-        Kind::RouteApproval => entry.reencode::<RouteApproval>(),
-        Kind::RouteWithdrawal => entry.reencode::<RouteWithdrawal>(),
-    })
+    match known(entry.kind) {
+        Some(kind) => Some((kind.reencode)(entry)),
+        None => entry.reencode_mesh_kind(),
+    }
 }
 
 /// Reports the records and cluster entries that this router cannot read.

@@ -104,6 +104,7 @@ impl Calls<'_> {
             Request::Join { keys, hints } => self.join(keys, hints),
             Request::WithSecret { secret, request } => self.execute_with(&secret.0, request),
             Request::SetClusterEntries { entries } => self.set_cluster_entries(entries),
+            Request::CheckClusterEntries { entries } => self.check_cluster_entries(entries),
             Request::VerifyClusterEntries { entries } => self.verify_cluster_entries(entries),
             Request::ClusterEntries => self.list_cluster_entries(),
             Request::RenewClusterEntries { without, force } => {

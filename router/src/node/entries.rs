@@ -5,73 +5,28 @@
 
 use std::collections::BTreeMap;
 
-use weft_api::{ApiError, EntryState, ListedEntry, Response, parse_full_name};
-use weft_gossip::{AdminError, ClusterEntries, ClusterEntry, EntryError};
+use weft_api::{ApiError, EntryState, ListedEntry, Response};
+use weft_gossip::{AdminError, ClusterEntries, ClusterEntry, EntryError, RecordEntry as _};
 
 use super::calls::{Attempt, Calls, Success, reject};
 use crate::api::{Failure, done};
-use crate::containers::machine_names::MachineName;
+use crate::entries::check::{Check, Objection};
 use crate::entries::{self, author, conflict, unreachable_peer};
 use crate::peers::network::joining;
 use crate::policy::entries::AppliedPolicy;
 use crate::reconcile::Pending;
-use crate::routes::entries::{RouteApproval, RouteWithdrawal};
-use crate::vip::VipController;
-use crate::vip::entries::{Egress, HostEgress, Published};
-use crate::vip::ports::Ports;
 
 impl Calls<'_> {
     /// Validates a change of cluster entries as a whole, and gossips the entries that differ.
     pub(super) fn set_cluster_entries(&mut self, texts: &[String]) -> Attempt {
-        let entries = decode(texts)?;
-        // This comes first, because parsed policies take many times their size.
-        if !ClusterEntries::could_hold(&entries) {
-            return reject(format!(
-                "{}: apply fewer or smaller policies",
-                EntryError::Full
-            ));
-        }
+        let mut entries = decode_change(texts)?;
         self.check_is_admin()?;
-        self.wait_for_sync()?;
-        let bind = |entry| self.local.vips.bind(entry, &self.peers.network);
-        let mut entries = Vec::from_iter(entries.into_iter().map(bind));
-
-        let mut policies = BTreeMap::new();
-        let mut published = BTreeMap::new();
-        let mut lines = Vec::new();
-        for entry in &entries {
-            if let Some((id, policy)) = entry.read::<AppliedPolicy>() {
-                policies.insert(id, policy.into_result().map_err(|_| unreadable())?);
-            } else if let Some((name, machine)) = entry.read::<MachineName>() {
-                if let Some(machine) = machine.into_result().map_err(|_| unreadable())? {
-                    machine.check(&name, &self.local.names)?;
-                }
-            } else if let Some((ports, to)) = Ports::read(entry) {
-                published.insert(ports, to.map_err(|_| unreadable())?);
-            } else if let Some(((name, _), egress)) = entry.read::<Egress>() {
-                if let Some(Egress(address)) = egress.into_result().map_err(|_| unreadable())? {
-                    lines.extend(self.check_name(&name)?);
-                    let network = &self.peers.network;
-                    let vips = &mut self.local.vips;
-                    vips.check_address(address, self.call.since, network, self.now)?;
-                }
-            } else if let Some((name, egress)) = entry.read::<HostEgress>() {
-                if let Some(HostEgress(host)) = egress.into_result().map_err(|_| unreadable())? {
-                    lines.extend(self.check_name(&name)?);
-                    let found = VipController::find_host(&host, &self.peers.network);
-                    found.map_err(ApiError::failed)?;
-                }
-            } else if entry.id::<RouteApproval>().is_none()
-                && entry.id::<RouteWithdrawal>().is_none()
-            {
-                // Route entries have no value to validate. Any other kind is unknown.
-                return Err(unreadable().into());
-            }
-        }
-        lines.extend(self.check_published(&published)?);
-        self.check_cluster_policies(&policies)?;
-        let applied = self.local.policies.applied();
-        lines.extend(applied.check(&policies, &self.local.workloads())?);
+        let lines = self
+            .validate(&mut entries)
+            .map_err(|objection| objection.failure)?;
+        let has_policies = entries
+            .iter()
+            .any(|entry| entry.kind() == AppliedPolicy::KIND);
 
         let mesh = &mut self.peers.network.mesh;
         // Skip writes that change nothing, unless this router may lack entries: a tombstone could
@@ -90,10 +45,50 @@ impl Calls<'_> {
             changed,
             messages: lines,
         };
-        if policies.is_empty() {
+        if !has_policies {
             return Ok(Success::applied(response));
         }
         Ok(Success::Applied(Pending::Policies(response)))
+    }
+
+    /// Validates a change of cluster entries without making it.
+    pub(super) fn check_cluster_entries(&mut self, texts: &[String]) -> Attempt {
+        let (refusal, messages) = match self.validate(&mut decode_change(texts)?) {
+            Ok(hints) => (None, hints),
+            Err(Objection {
+                entry: Some(name),
+                failure: Failure::Refused(error),
+            }) => (Some((name, error.message)), Vec::new()),
+            Err(objection) => return Err(objection.failure),
+        };
+        Ok(Success::Now(Response::Checked { refusal, messages }))
+    }
+
+    /// Binds the entries of a change to the hosts that they name, and validates them. Returns hints
+    /// for the user.
+    fn validate(&mut self, entries: &mut Vec<ClusterEntry>) -> Result<Vec<String>, Objection> {
+        self.wait_for_sync()?;
+        let network = &self.peers.network;
+        let local = &mut *self.local;
+        let bind = |entry| local.vips.bind(entry, network);
+        *entries = Vec::from_iter(entries.drain(..).map(bind));
+        let check = Check::new(
+            &local.names,
+            network,
+            &mut local.vips,
+            self.call.since,
+            self.now,
+        );
+        let mut hints = check.run(entries)?;
+
+        let policies = entries
+            .iter()
+            .filter_map(ClusterEntry::read::<AppliedPolicy>);
+        let policies = BTreeMap::from_iter(policies.map(|(id, policy)| (id, policy.readable())));
+        self.check_cluster_policies(&policies)?;
+        let applied = self.local.policies.applied();
+        hints.extend(applied.check(&policies, &self.local.workloads())?);
+        Ok(hints)
     }
 
     /// Fails if one of these entries, which were submitted to this router, has lost against a
@@ -129,40 +124,6 @@ impl Calls<'_> {
             return Err(ApiError::failed(text).into());
         }
         Ok(())
-    }
-
-    /// Validates the ports that a change publishes, and returns hints. `None` removes ports.
-    fn check_published(
-        &mut self,
-        change: &BTreeMap<Ports, Option<Published>>,
-    ) -> Result<Vec<String>, Failure> {
-        let mut lines = Vec::new();
-        for (ports, to) in change {
-            let Some(to) = to else { continue };
-            lines.extend(self.check_name(&to.name)?);
-            let network = &self.peers.network;
-            let vips = &mut self.local.vips;
-            vips.check_ports(ports, change, self.call.since, network, self.now)?;
-        }
-        Ok(lines)
-    }
-
-    /// Validates the name of the containers that an entry is for, and returns hints.
-    fn check_name(&self, name: &str) -> Result<Vec<String>, Failure> {
-        if parse_full_name(name).as_deref() != Some(name) {
-            return Err(
-                ApiError::usage(format!("'{name:.80}' is not a valid container name")).into(),
-            );
-        }
-
-        let mut lines = Vec::new();
-        if !self.local.names.has(name) {
-            lines.push(format!("no container is called {name} yet"));
-            if let Some(full) = self.local.names.in_a_namespace(name) {
-                lines.push(format!("to name a container in a namespace, write {full}"));
-            }
-        }
-        Ok(lines)
     }
 
     pub(super) fn list_cluster_entries(&self) -> Attempt {
@@ -272,6 +233,17 @@ impl Calls<'_> {
     }
 }
 
+/// Decodes a change, unless it is larger than all that a cluster holds. That is checked before
+/// anything else, because parsed policies take many times their size.
+fn decode_change(texts: &[String]) -> Result<Vec<ClusterEntry>, ApiError> {
+    let entries = decode(texts)?;
+    if !ClusterEntries::could_hold(&entries) {
+        let text = format!("{}: apply fewer or smaller policies", EntryError::Full);
+        return Err(ApiError::failed(text));
+    }
+    Ok(entries)
+}
+
 fn decode(texts: &[String]) -> Result<Vec<ClusterEntry>, ApiError> {
     let decode = |text: &String| {
         let bytes = hex::decode(text).map_err(|_| unreadable())?;
@@ -281,7 +253,7 @@ fn decode(texts: &[String]) -> Result<Vec<ClusterEntry>, ApiError> {
 }
 
 fn unreadable() -> ApiError {
-    ApiError::usage("this cluster entry was created by another version of Weft")
+    ApiError::usage("this cluster entry is too large, or comes from another version of Weft")
 }
 
 fn refused(error: EntryError) -> Failure {

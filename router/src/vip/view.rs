@@ -52,21 +52,27 @@ impl Place {
 }
 
 impl VipController {
-    /// Succeeds if `ports` may be published. `change` has all that one API call publishes or
-    /// removes, and `since` is the arrival time of that call.
+    /// Returns the ports of a change that would overlap others, each with one of these.
+    pub(crate) fn overlaps(
+        &self,
+        change: &BTreeMap<Ports, Option<entries::Published>>,
+    ) -> BTreeMap<Ports, Ports> {
+        super::overlaps::find(&self.config.published, change)
+    }
+
+    /// Succeeds if `ports` may be published. `overlapped` is what [`Self::overlaps`] has found for
+    /// them, and `since` is the arrival time of the API call.
     pub(crate) fn check_ports(
         &mut self,
         ports: &Ports,
-        change: &BTreeMap<Ports, Option<entries::Published>>,
+        to: &entries::Published,
+        overlapped: Option<&Ports>,
         since: Instant,
         network: &Network,
         now: Instant,
     ) -> Result<(), Failure> {
         let reject = |reason: String| {
             Err(ApiError::failed(format!("{ports} cannot be published: {reason}")).into())
-        };
-        let Some(Some(to)) = change.get(ports) else {
-            return Ok(());
         };
         if ports.last_of(to).is_none() {
             return reject(format!("the range from port {} passes 65535", to.port));
@@ -77,19 +83,7 @@ impl VipController {
                  range"
             ));
         }
-        let existing = self.config.published.iter();
-        let new = change
-            .iter()
-            .filter_map(|(other, to)| Some((other, to.as_ref()?)));
-        let mut others = existing
-            .filter(|(other, _)| !change.contains_key(other))
-            .chain(new);
-        // A host may have entries under a former nickname too.
-        let collides = |(other, its): &(&Ports, &entries::Published)| {
-            let is_same_place = other.at == ports.at || (to.peer.is_some() && its.peer == to.peer);
-            *other != ports && is_same_place && other.shares_a_port_with(ports)
-        };
-        if let Some((other, _)) = others.find(collides) {
+        if let Some(other) = overlapped {
             return reject(format!(
                 "it overlaps {other}; remove that first, or choose other ports"
             ));
@@ -123,9 +117,12 @@ impl VipController {
         if self.config.has(address) {
             return Ok(());
         }
-        if self.config.addresses().count() >= ADDRESS_LIMIT {
+        // One change may bring many new addresses, each with an inquiry.
+        let is_other_new = |other: &&IpAddr| **other != address && !self.config.has(**other);
+        let new = self.inquiries.keys().filter(is_other_new).count();
+        if self.config.addresses().count() + new >= ADDRESS_LIMIT {
             return reject(format!(
-                "the cluster has {ADDRESS_LIMIT} VIPs already; use more ports on an existing VIP"
+                "a cluster can have {ADDRESS_LIMIT} VIPs; use more ports on an existing VIP"
             ));
         }
         let ranges = self.settings.with_ipv6(self.settings.range.as_slice());

@@ -63,7 +63,6 @@ fn names_of_machines_and_of_stopped_containers_hold_on_all_hosts_and_after_a_cra
             ("192.0.2.1 printer", 2, "number"),
             ("printer 0.0.0.0", 2, "unicast"),
             ("printer", 2, "address"),
-            ("--remove printer", 1, "no machine is called"),
         ] {
             let outcome =
                 admin.weft(&Vec::from_iter(["name"].into_iter().chain(line.split(' '))))?;

@@ -7,6 +7,7 @@ mod arp;
 mod chain;
 mod cipher;
 mod cli;
+mod configuration;
 mod connectivity;
 mod conntrack;
 mod datapath;

@@ -389,10 +389,11 @@ impl Cluster<'_> {
             weft(machine, &["policy", "remove", policy])
         };
         self.note(machine, &format!("sets {policy} to {version:?}"), &answer);
-        if answer
-            .as_ref()
-            .is_err_and(|error| format!("{error:#}").contains("nothing was removed"))
-        {
+        let has_written_nothing = match &answer {
+            Ok(printed) => printed.contains("there is no policy"),
+            Err(error) => format!("{error:#}").contains("was not removed"),
+        };
+        if has_written_nothing {
             return Ok(());
         }
         let write = Write {

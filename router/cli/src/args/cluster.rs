@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use clap::{Args as Group, Subcommand};
 use weft_gossip::TokenId;
+use weft_router::entries::arguments::{FullName, NamedPort, VipOrHost, VipPort};
 
-use crate::value::vip::{FullName, NamedPort, VipOrHost, VipPort};
 use crate::value::{ContainerName, Lifetime};
 
 /// The flag with which a member runs the command of an admin.
@@ -123,6 +123,24 @@ pub(crate) enum PolicyCommand {
     },
     /// List recently denied connections on all hosts
     Drops,
+}
+
+#[derive(Debug, Group)]
+pub(crate) struct Apply {
+    /// Files as 'weft export' prints them, policies, or directories of these; '-' for stdin
+    #[arg(value_name = "FILE", required = true)]
+    pub files: Vec<PathBuf>,
+    /// Delete all ports, egress, names, routes and policies that the files lack
+    #[arg(long)]
+    pub prune: bool,
+    /// Validate the files and print the changes, but make none
+    #[arg(long)]
+    pub dry_run: bool,
+    #[command(flatten)]
+    pub signing: Signing,
+    /// Ignored; accepted for compatibility with 'kubectl apply -f'
+    #[arg(short, long, hide = true, overrides_with = "filename")]
+    pub filename: bool,
 }
 
 #[derive(Debug, Group)]

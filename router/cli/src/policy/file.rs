@@ -1,4 +1,4 @@
-//! Reads and writes policy files.
+//! Reads and writes the files of `weft policy apply` and `weft apply`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -10,9 +10,11 @@ use serde_saphyr::Error;
 use weft_gossip::ClusterEntries;
 use weft_policy::{Kind, Manifest};
 use weft_program::file::{read_argument, remark};
+use weft_router::entries::configuration::Line;
 use weft_router::policy::entries::AppliedPolicy;
 
 use super::document::{Document, TOO_LARGE};
+use crate::apply::document as cluster;
 
 /// The maximum size of a file, in bytes. It takes the export of a cluster that is full of policies.
 pub(super) const SIZE_LIMIT: usize = 32 << 20;
@@ -27,15 +29,35 @@ const EXTENSIONS: [&str; 3] = ["json", "yaml", "yml"];
 const NO_POLICY: &str =
     "contains no NetworkPolicy of networking.k8s.io/v1; `weft policy remove` deletes policies";
 
-/// What the arguments of `weft policy apply` contain.
+const NO_CONFIGURATION: &str =
+    "contains no Cluster of weft.dev/v1 and no NetworkPolicy; `weft export` prints an example";
+
+/// The command for which files are read.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Command {
+    /// It skips `Cluster` documents and subdirectories.
+    #[default]
+    PolicyApply,
+    /// It reads both, because `--prune` would delete what they have.
+    Apply,
+}
+
+/// What the files contain.
 #[derive(Debug, Default)]
-pub(super) struct Input {
+pub(crate) struct Input {
+    command: Command,
+    /// The file that is being read, as errors show it.
+    file: String,
+    /// The lines of the `Cluster` documents, each with its file.
+    pub(crate) lines: Vec<(String, Line)>,
+    /// Whether there is such a document.
+    pub(crate) has_cluster: bool,
     /// The cluster entries with their IDs, in the order of the files.
-    pub(super) policies: Vec<(String, AppliedPolicy)>,
+    pub(crate) policies: Vec<(String, AppliedPolicy)>,
     /// The starts of the IDs that `--prune` deletes.
     pub(super) scopes: BTreeSet<String>,
     /// Messages about the files and the objects that are not applied.
-    pub(super) notes: Vec<String>,
+    pub(crate) notes: Vec<String>,
     /// The total size of the policies, in bytes.
     size: usize,
     manifest: Manifest,
@@ -48,12 +70,74 @@ impl Input {
         Document { root, items }: &Document,
         namespace: Option<&str>,
     ) -> anyhow::Result<()> {
+        if self.add_cluster(root)? {
+            return Ok(());
+        }
         self.manifest.add_document(number, root, namespace)?;
         self.encode()?;
         for (item_number, item) in (1..).zip(items) {
-            let item = (item_number, &serde_json::from_str(item)?);
-            self.manifest.add_item((number, root), item, namespace)?;
-            self.encode()?;
+            let item: (usize, &Value) = (item_number, &serde_json::from_str(item)?);
+            // Skipping such an item would let `--prune` delete the policy.
+            let kind = |object: &Value, end: &str| {
+                object["kind"]
+                    .as_str()
+                    .is_some_and(|kind| kind.ends_with(end))
+            };
+            anyhow::ensure!(
+                kind(root, "List") || !kind(item.1, "NetworkPolicy"),
+                "document {number}: kind: must be List, because its items are policies"
+            );
+            if !self.add_cluster(item.1)? {
+                self.manifest.add_item((number, root), item, namespace)?;
+                self.encode()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the lines of an object if it is a `Cluster` document, and returns whether it is.
+    fn add_cluster(&mut self, object: &Value) -> anyhow::Result<bool> {
+        if self.command != Command::Apply || !cluster::is_meant(object) {
+            return Ok(false);
+        }
+        let lines = cluster::read(object)?.into_iter();
+        self.lines
+            .extend(lines.map(|line| (self.file.clone(), line)));
+        self.has_cluster = true;
+        Ok(true)
+    }
+
+    /// Adds the files of a directory to `files`. `visited` has the directories that were read,
+    /// which symbolic links may lead to again.
+    fn list(
+        &mut self,
+        directory: &Path,
+        files: &mut BTreeSet<PathBuf>,
+        visited: &mut BTreeSet<PathBuf>,
+    ) -> anyhow::Result<()> {
+        let unreadable = || format!("cannot read {}", directory.display());
+        if !visited.insert(fs::canonicalize(directory).with_context(unreadable)?) {
+            return Ok(());
+        }
+        for entry in fs::read_dir(directory).with_context(unreadable)? {
+            let entry = entry.with_context(unreadable)?;
+            // Editors, macOS and Kubernetes keep files of their own under hidden names.
+            if entry.file_name().as_encoded_bytes().starts_with(b".") {
+                continue;
+            }
+            let entry = entry.path();
+            let extension = entry.extension().unwrap_or_default().to_ascii_lowercase();
+            if entry.is_dir() && self.command == Command::Apply {
+                self.list(&entry, files, visited)?;
+            } else if entry.is_dir() {
+                let note = format!("skipped the subdirectory {}", entry.display());
+                self.notes.push(note);
+            } else if EXTENSIONS.iter().any(|known| extension == *known) {
+                files.insert(entry);
+            } else {
+                let note = format!("skipped {}: not .yaml, .yml or .json", entry.display());
+                self.notes.push(note);
+            }
         }
         Ok(())
     }
@@ -87,31 +171,35 @@ pub(super) fn read(
     namespace: Option<&str>,
     prunes: bool,
 ) -> anyhow::Result<Input> {
-    let mut input = Input::default();
+    read_for(Command::PolicyApply, paths, namespace, prunes)
+}
+
+/// Like [`read`], for `weft apply`.
+pub(crate) fn read_configuration(paths: &[PathBuf], prunes: bool) -> anyhow::Result<Input> {
+    read_for(Command::Apply, paths, None, prunes)
+}
+
+fn read_for(
+    command: Command,
+    paths: &[PathBuf],
+    namespace: Option<&str>,
+    prunes: bool,
+) -> anyhow::Result<Input> {
+    let nothing = match command {
+        Command::PolicyApply => NO_POLICY,
+        Command::Apply => NO_CONFIGURATION,
+    };
+    let mut input = Input {
+        command,
+        ..Input::default()
+    };
     let mut files = BTreeSet::new();
+    let mut visited = BTreeSet::new();
     for path in paths {
         if path == Path::new("-") || !path.is_dir() {
             files.insert(path.clone());
-            continue;
-        }
-        let unreadable = || format!("cannot read {}", path.display());
-        for entry in fs::read_dir(path).with_context(unreadable)? {
-            let entry = entry.with_context(unreadable)?;
-            // Editors, macOS and Kubernetes keep files of their own under hidden names.
-            if entry.file_name().as_encoded_bytes().starts_with(b".") {
-                continue;
-            }
-            let entry = entry.path();
-            let extension = entry.extension().unwrap_or_default().to_ascii_lowercase();
-            if entry.is_dir() {
-                let note = format!("skipped the subdirectory {}", entry.display());
-                input.notes.push(note);
-            } else if EXTENSIONS.iter().any(|known| extension == *known) {
-                files.insert(entry);
-            } else {
-                let note = format!("skipped {}: not .yaml, .yml or .json", entry.display());
-                input.notes.push(note);
-            }
+        } else {
+            input.list(path, &mut files, &mut visited)?;
         }
     }
     input.notes.sort();
@@ -121,6 +209,7 @@ pub(super) fn read(
         let text = read_argument(file, SIZE_LIMIT)
             .with_context(|| format!("cannot read {}", shown(file)))?;
         let name = || shown(file) + remark(&text);
+        input.file = shown(file);
         let mut is_empty = true;
         let add = |number, document: Document| {
             is_empty &= document.root.is_null();
@@ -131,14 +220,14 @@ pub(super) fn read(
         // A failed command produces nothing, and `--prune` would delete its policies. Without
         // it, a file in a directory may have only comments.
         if is_empty && (prunes || paths.contains(file) || text.trim().is_empty()) {
-            anyhow::bail!("{}: {NO_POLICY}", shown(file));
+            anyhow::bail!("{}: {nothing}", shown(file));
         }
     }
     input.notes.extend(input.manifest.notes());
     // The output of `weft policy export` for a cluster without policies is no mistake.
-    if input.policies.is_empty() && !has_empty_export {
+    if input.policies.is_empty() && !input.has_cluster && !has_empty_export {
         let all: Vec<String> = paths.iter().map(|path| shown(path)).collect();
-        anyhow::bail!("{}: {NO_POLICY}", all.join(", "));
+        anyhow::bail!("{}: {nothing}", all.join(", "));
     }
     Ok(input)
 }
@@ -151,8 +240,8 @@ fn shown(file: &Path) -> String {
     }
 }
 
-pub(super) fn to_yaml(document: &Value) -> anyhow::Result<String> {
-    serde_saphyr::to_string(document).context("cannot encode the policies")
+pub(crate) fn to_yaml(document: &impl serde::Serialize) -> anyhow::Result<String> {
+    serde_saphyr::to_string(document).context("cannot encode the output as YAML")
 }
 
 /// Splits a file into its documents. Several JSON objects in a row, as `jq` prints them, are not
@@ -440,6 +529,10 @@ spec:
             ),
             (format!("{YAML}  ingress: []"), "not valid YAML"),
             (JSON.replace("}}", r#", "name": "web"}}"#), "duplicate"),
+            (
+                format!(r#"{JSON}{{"apiVersion": "v1", "kind": "LIST", "items": [{JSON}]}}"#),
+                "must be List",
+            ),
             (
                 YAML.replace("podSelector:", "podSelector: {matchLabels: {a: yes}}"),
                 "in quotes",

@@ -89,6 +89,12 @@ const STEPS: &[(usize, &str, &str)] = &[
     (0, "map", "first map --no-open"),
     (0, "policy-apply", "weft policy apply policy.json"),
     (0, "policy-export", "weft policy export"),
+    (0, "export", "weft export"),
+    (
+        0,
+        "apply",
+        "text export | sed s/192.0.2.60/192.0.2.61/ | weft apply --dry-run -",
+    ),
     (0, "policy-show", "weft policy show"),
     (0, "policy-test", "weft policy test web db 81"),
     (

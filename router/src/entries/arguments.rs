@@ -1,4 +1,4 @@
-//! The arguments of `weft publish` and `weft egress`.
+//! The arguments of `weft publish` and `weft egress`, which the lines of a file have too.
 
 use std::net::IpAddr;
 use std::num::NonZero;
@@ -7,8 +7,8 @@ use std::str::FromStr;
 use weft_api::{DNS_DOMAIN, parse_full_name};
 use weft_fastpath::nat::Protocol;
 
-use weft_router::config::{ConfigError, Nickname};
-use weft_router::vip::ports::{Place, Ports};
+use crate::config::{ConfigError, Nickname};
+use crate::vip::ports::{Place, Ports};
 
 /// Checks that an address can be a virtual IP (VIP): unicast, and neither loopback nor link-local.
 fn checked(address: IpAddr) -> Result<Place, ConfigError> {
@@ -38,7 +38,7 @@ fn place(text: &str) -> Option<Result<Place, ConfigError>> {
 
 /// A VIP, or a host that stands in for one.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct VipOrHost(pub(crate) Place);
+pub struct VipOrHost(pub Place);
 
 impl FromStr for VipOrHost {
     type Err = ConfigError;
@@ -65,7 +65,7 @@ fn numbers(text: &str) -> Option<(u16, Option<u16>)> {
 
 /// A VIP or a host, with a port or a range of ports, and a protocol.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct VipPort(pub(crate) Ports);
+pub struct VipPort(pub Ports);
 
 impl FromStr for VipPort {
     type Err = ConfigError;
@@ -99,7 +99,7 @@ impl FromStr for VipPort {
 
 /// A container name, qualified with its namespace if it has one.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct FullName(pub(crate) String);
+pub struct FullName(pub String);
 
 impl FromStr for FullName {
     type Err = ConfigError;
@@ -121,7 +121,7 @@ impl FromStr for FullName {
 
 /// A container name with a port, or with the first and the last of a range.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct NamedPort(pub(crate) String, pub(crate) u16, pub(crate) Option<u16>);
+pub struct NamedPort(pub String, pub u16, pub Option<u16>);
 
 impl FromStr for NamedPort {
     type Err = ConfigError;
