@@ -157,6 +157,7 @@ fn a_published_port_exposes_that_port_only() -> Result<()> {
         }
         // The stand-in for an external client, which the policies of a backend admit.
         site.lan.netns().ip("addr add 192.0.0.7 dev lo")?;
+        site.hosts[0].netns().ip("route add 192.0.0.7 dev eth0")?;
         site.drops("192.0.0.7".parse()?, vips[0], &published, SPOOFED)
     })
 }
