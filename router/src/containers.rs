@@ -523,8 +523,10 @@ impl Containers {
 
     /// Whether containers get no external access through this host. Any pod rules that out: one
     /// without `ipMasq` does not set `outward`, but still has external access, without NAT.
+    /// Docker's containers have theirs by another bridge.
     pub(crate) fn are_confined(&self) -> bool {
-        !self.host.outward && self.iter().all(|attachment| attachment.pod.is_none())
+        let is_pod = |attachment: &Attachment| attachment.pod.is_some() && !attachment.is_docker();
+        !self.host.outward && !self.iter().any(is_pod)
     }
 
     /// Whether the host refuses new connections from the bridge. Only `weft expose` and CNI open
