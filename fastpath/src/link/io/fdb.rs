@@ -4,7 +4,7 @@
 //! The time for an FDB dump grows with the square of its size. So single entries are looked up, and
 //! a [`Dump`] has its own thread.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -215,13 +215,14 @@ impl KernelEntries {
         learned(&self.bridge, &observed)
     }
 
-    /// Removes the dynamic ARP entries of the bridge that point to one of `macs`: endpoints that
-    /// may change their IP addresses. The bridge's proxy ARP would keep answering from a stale
-    /// entry, because the kernel verifies an entry only when the host itself sends to it.
+    /// Removes the dynamic neighbour entries of the bridge whose address and MAC `is_stale`.
     ///
     /// # Errors
     /// Fails if a netlink request fails or times out.
-    pub async fn forget_resolved(&self, macs: &BTreeSet<MacAddr>) -> Result<(), Error> {
+    pub async fn forget_resolved(
+        &self,
+        is_stale: impl Fn(IpAddr, MacAddr) -> bool,
+    ) -> Result<(), Error> {
         let indices = self.indices()?;
         let Some(bridge) = indices.bridge else {
             return Ok(());
@@ -230,7 +231,7 @@ impl KernelEntries {
             !(NeighbourState::Permanent | NeighbourState::NoArp).intersects(entry.header.state)
         };
         let mut resolved = neighbours(&self.bridge, bridge, is_dynamic)?;
-        resolved.retain(|address, mac| address.is_ipv4() && macs.contains(mac));
+        resolved.retain(|address, mac| is_stale(*address, *mac));
         let entries = resolved
             .into_iter()
             .map(|(address, mac)| Entry::Neighbour { address, mac });

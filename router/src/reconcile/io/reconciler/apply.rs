@@ -1,5 +1,7 @@
 //! One pass of the reconciler: the steps that write the changed parts of the kernel, in order.
 
+use std::net::IpAddr;
+
 use weft_api::{Problem, Severity};
 use weft_fastpath::{
     Component, EntryChanges, Error, Fastpath, Fdb, Latch, Observed, Problems, Underlay, UplinkPort,
@@ -187,16 +189,27 @@ async fn disconnect_ports(fastpath: &mut Fastpath, changed: &Changed, problems: 
     }
 }
 
-/// Corrects the ARP caches of the containers and of the host, where addresses may have moved.
+/// Corrects the ARP and NDP caches of the containers and of the host, where addresses may have
+/// moved.
 async fn correct_arp_caches(fastpath: &Fastpath, desired: &DesiredKernel, changed: &Changed) {
     for (address, mac) in &changed.neighbours {
         fastpath.announce_neighbour(&desired.local.links, *address, *mac);
     }
     let unpinned = desired.unpinned_macs(changed);
-    if unpinned.is_empty() {
+    if unpinned.is_empty() && !changed.neighbours.keys().any(IpAddr::is_ipv6) {
         return;
     }
-    if let Err(error) = fastpath.entries.forget_resolved(&unpinned).await {
+    let is_stale = |address: IpAddr, mac| match address {
+        // The bridge's proxy ARP would keep answering from the entry, which the kernel verifies
+        // only when the host itself sends to it.
+        IpAddr::V4(_) => unpinned.contains(&mac),
+        // For half a minute, a published port would forward to the former MAC address.
+        IpAddr::V6(_) => changed
+            .neighbours
+            .get(&address)
+            .is_some_and(|new| *new != mac),
+    };
+    if let Err(error) = fastpath.entries.forget_resolved(is_stale).await {
         tracing::warn!(%error, "failed to remove old ARP entries; the next resync tries again");
     }
 }
