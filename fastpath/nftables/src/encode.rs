@@ -400,6 +400,9 @@ fn expression(into: &mut Attributes<'_>, part: &Expression) {
         Expression::Snat(version) => named("nat", &|data| {
             nat::encode(data, NFT_NAT_SNAT, *version, None)
         }),
+        Expression::SnatToPort(version) => named("nat", &|data| {
+            nat::encode(data, NFT_NAT_SNAT, *version, Some(NFT_REG_3))
+        }),
         Expression::SnatRandom(version) => named("nat", &|data| {
             nat::encode(data, NFT_NAT_SNAT, *version, None);
             data.number(NFTA_NAT_FLAGS, NF_NAT_RANGE_PROTO_RANDOM_FULLY);

@@ -167,6 +167,7 @@ pub(crate) fn decode(data: &[u8]) -> Option<Expression> {
     match (number(data, NFTA_NAT_TYPE)?, port_register) {
         (NFT_NAT_SNAT, None) if is_random => Some(Expression::SnatRandom(version)),
         (NFT_NAT_SNAT, None) => Some(Expression::Snat(version)),
+        (NFT_NAT_SNAT, Some(NFT_REG_3)) => Some(Expression::SnatToPort(version)),
         (NFT_NAT_DNAT, None) => Some(Expression::Dnat {
             version,
             with_port: false,

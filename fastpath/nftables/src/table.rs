@@ -351,6 +351,9 @@ pub enum Expression {
     Snat(IpVersion),
     /// The same with a random port (`fully-random`).
     SnatRandom(IpVersion),
+    /// Rewrites the source to the address in the register and the port from the preceding
+    /// [`Expression::Port`].
+    SnatToPort(IpVersion),
     /// Matches `--ctstate RELATED,ESTABLISHED,DNAT`. Encoded as an xtables match, as iptables-nft
     /// does.
     Established,

@@ -18,12 +18,14 @@
 //! it. One drops ICMP redirects, which would make a container keep using a failed owner.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::net::IpAddr;
 
 use weft_nftables::{Element, IpVersion, Rule, RuleBuilder, Set, Table, octets, status};
+use weft_problem::DropReason;
 
 use super::ingress::name_for;
-use super::{DesiredVips, Egress, Source, VipOwner, through_host};
+use super::{DesiredVips, Egress, Source, VipOwner, senders, through_host};
 use crate::marking;
 use crate::names::{BridgeName, GROUP, stable_hash};
 use crate::pipeline::{self, MarkExt as _, marks_of};
@@ -113,6 +115,13 @@ pub(crate) fn table(
                 unmark.extend(through_host::refusals(&mut table, mark, ip));
             }
         }
+        if let Source::Vip(vip) = *source {
+            let leaving = || by_nic(senders::FROM_PORT, mark);
+            postrouting.extend(senders::rules_for(&mut table, vips, Some(vip), leaving));
+            // Until its conntrack entry is deleted, a flow keeps the source of its former egress.
+            let outdated = by_nic(DropReason::NoExternalAccess, mark).inet_saddr(egress.range);
+            unmark.push(outdated.counter().drop());
+        }
         postrouting.extend(translations(mark, source, egress));
         let clients = egress.clients.keys().copied().map(Element::Address);
         table.add_set(set, Set::new(ip.key(), clients.collect()));
@@ -166,6 +175,12 @@ pub(super) fn not_outward(replies: Vec<Rule>) -> Vec<Rule> {
             .accept(),
     ]);
     rules
+}
+
+/// Starts a rule for the packets with this mark that leave the host.
+fn by_nic(comment: impl fmt::Display, mark: u32) -> RuleBuilder {
+    let rule = Rule::new(comment).mark(mark);
+    rule.oifgroup_not(GROUP).oifname_not_in(BRIDGES)
 }
 
 fn translations(mark: u32, source: &Source, egress: &Egress) -> Vec<Rule> {

@@ -14,6 +14,8 @@ use super::{DesiredVips, dispatch};
 use crate::names::{BridgeName, GROUP};
 use crate::pipeline::{MarkExt as _, route_marks_of};
 
+/// The comment of the rules that select a backend's datagrams.
+pub(super) const FROM_PORT: &str = "from a published port";
 const SENDERS: &str = "senders";
 const BRIDGES: &str = "bridges";
 
@@ -26,9 +28,11 @@ pub struct Senders {
     pub addresses: BTreeSet<IpAddr>,
 }
 
-/// Adds the chains and sets. Returns the rule of `postrouting` that leads there.
+/// Adds the chains and sets for this host's own addresses. Returns the rule of `postrouting` that
+/// leads there.
 pub(super) fn add_to(table: &mut Table, vips: &DesiredVips, bridge: &BridgeName) -> Option<Rule> {
-    if vips.senders.is_empty() {
+    let of_host = rules_for(table, vips, None, || Rule::new(FROM_PORT));
+    if of_host.is_empty() {
         return None;
     }
     let exceptions = [
@@ -37,16 +41,33 @@ pub(super) fn add_to(table: &mut Table, vips: &DesiredVips, bridge: &BridgeName)
         Rule::new("to a container").oifname_in(BRIDGES),
     ];
     let mut rules = Vec::from(exceptions.map(RuleBuilder::return_));
-    for (frontend, senders) in &vips.senders {
+    rules.extend(of_host);
+    table.add_set(BRIDGES, Set::interfaces(&vips.other_bridges));
+    table.add_chain(SENDERS, Chain::regular(rules));
+    let leaving = Rule::new("a datagram that leaves").l4proto(UDP);
+    Some(leaving.oifgroup_not(GROUP).goto(SENDERS))
+}
+
+/// Returns the rules for the frontends of a VIP, or else of this host, and adds their chains and
+/// sets. `start` begins each rule.
+pub(super) fn rules_for(
+    table: &mut Table,
+    vips: &DesiredVips,
+    vip: Option<IpAddr>,
+    start: impl Fn() -> RuleBuilder,
+) -> Vec<Rule> {
+    let mut rules = Vec::new();
+    let all = vips.senders.iter();
+    for (frontend, senders) in all.filter(|(frontend, _)| frontend.address.vip() == vip) {
         let ip = frontend.address.version();
         let name = format!("from-{}", dispatch::chain_name(*frontend));
         let last = senders.port.saturating_add(frontend.last - frontend.first);
-        let rule = Rule::new("from a published port")
+        let rule = start()
             .nfproto(ip)
             .l4proto(UDP)
             .between(TH_SPORT, senders.port, last)
             .ip_saddr_in(ip, &name);
-        if senders.port == frontend.first {
+        if senders.port == frontend.first && vip.is_none() {
             // The kernel keeps the port, unless a replica uses it towards the same peer.
             rules.push(rule.masquerade_to_ports(frontend.first, u16::MAX, false));
         } else {
@@ -54,15 +75,15 @@ pub(super) fn add_to(table: &mut Table, vips: &DesiredVips, bridge: &BridgeName)
             let pairs = (senders.port..=last).zip(frontend.first..=frontend.last);
             let shifted = pairs.map(|(own, public)| {
                 let rule = Rule::new("to its public port").l4proto(UDP).sport(own);
-                rule.masquerade_to_ports(public, public, false)
+                match vip {
+                    Some(vip) => rule.snat_to_port((vip, public).into()),
+                    None => rule.masquerade_to_ports(public, public, false),
+                }
             });
             table.add_chain(&name, Chain::regular(Vec::from_iter(shifted)));
             rules.push(rule.goto(&name));
         }
         table.add_set(name, Set::addresses(ip, &senders.addresses));
     }
-    table.add_set(BRIDGES, Set::interfaces(&vips.other_bridges));
-    table.add_chain(SENDERS, Chain::regular(rules));
-    let leaving = Rule::new("a datagram that leaves").l4proto(UDP);
-    Some(leaving.oifgroup_not(GROUP).goto(SENDERS))
+    rules
 }

@@ -108,7 +108,9 @@ impl StaleFlows {
             let was_unknown = before.is_catching_up && former.is_none();
             let has_other_egress = !was_unknown && now.egress_of(flow) != former;
             let has_other_port = flow.protocol == Protocol::Udp as u8
-                && now.public_port(flow.client) != before.public_port(flow.client);
+                && now
+                    .public_ports(flow.client)
+                    .ne(before.public_ports(flow.client));
             return has_other_egress || has_other_port;
         }
         if now.ingress_of(flow, host).is_some() {
@@ -172,12 +174,13 @@ impl DesiredVips {
         is_external.then_some((source, egress.owner == VipOwner::Here))
     }
 
-    /// Returns the port with which a backend's datagrams leave this host.
-    fn public_port(&self, backend: SocketAddr) -> Option<u16> {
-        self.senders.iter().find_map(|(frontend, senders)| {
+    /// Returns the port with which a backend's datagrams leave each address of this host.
+    fn public_ports(&self, backend: SocketAddr) -> impl Iterator<Item = (ExternalAddress, u16)> {
+        self.senders.iter().filter_map(move |(frontend, senders)| {
             let offset = backend.port().checked_sub(senders.port)?;
             let port = frontend.first.checked_add(offset)?;
-            (frontend.has_port(port) && senders.addresses.contains(&backend.ip())).then_some(port)
+            let is_sender = frontend.has_port(port) && senders.addresses.contains(&backend.ip());
+            is_sender.then_some((frontend.address, port))
         })
     }
 }

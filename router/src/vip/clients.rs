@@ -11,7 +11,7 @@ use std::time::Instant;
 use ipnet::IpNet;
 use weft_api::{Code, DNS_ADDRESS, Problem, Remedy, ReplyRoute};
 use weft_fastpath::nat::Protocol;
-use weft_fastpath::vip::{DesiredVips, IpVersion, Senders, VipOwner};
+use weft_fastpath::vip::{DesiredVips, IpVersion, Senders, Source, VipOwner};
 use weft_fastpath::{MacAddr, SecondaryInterfaces};
 use weft_gossip::{Mesh, PeerName};
 
@@ -232,7 +232,9 @@ impl VipController {
             let Some(to) = self.config.ingress.get(frontend) else {
                 continue;
             };
-            if frontend.protocol != Protocol::Udp || frontend.address.vip().is_some() {
+            // The SNAT to a VIP keeps a port by itself.
+            let vip = frontend.address.vip();
+            if frontend.protocol != Protocol::Udp || (vip.is_some() && to.port == frontend.first) {
                 continue;
             }
             let ip = frontend.address.version();
@@ -246,6 +248,12 @@ impl VipController {
             let remote = backends.iter().filter(|backend| !backend.is_local);
             let remote = remote.map(|backend| backend.address.ip());
             sources.extend(remote.filter(leaves_here).map(|address| vec![address]));
+            if let Some(vip) = vip {
+                let egress = desired.egress.get(&Source::Vip(vip));
+                let uses_it =
+                    |own: IpAddr| egress.is_some_and(|egress| egress.clients.contains_key(&own));
+                sources.retain(|addresses| addresses.iter().any(|own| uses_it(*own)));
+            }
             // A second replica could not send to the same peer from the same shifted port.
             if to.port != frontend.first {
                 sources.truncate(1);

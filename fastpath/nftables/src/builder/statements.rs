@@ -176,6 +176,14 @@ impl RuleBuilder {
             .build()
     }
 
+    /// `snat to <address>:<port>`
+    pub fn snat_to_port(self, to: SocketAddr) -> Rule {
+        self.push(Expression::Value(to.ip().into_bytes()))
+            .push(Expression::Port(to.port()))
+            .push(Expression::SnatToPort(IpVersion::of(to.ip())))
+            .build()
+    }
+
     /// `snat to ip saddr`. It changes nothing, but no later chain can translate the source.
     pub fn snat_to_saddr(self, version: IpVersion) -> Rule {
         self.load(version.source())
