@@ -203,20 +203,17 @@ impl<'a> Player<'a> {
 
     fn take_step(&mut self, step: usize, changes: &[Change]) -> Result<()> {
         let mut models = vec![self.model.clone()];
+        let mut halfway = Vec::new();
         for change in changes {
             self.model.apply(change);
+            halfway.extend(self.model.halfway(change));
             models.push(self.model.clone());
         }
-        self.begin_epoch(step, models.clone());
+        self.begin_epoch(step, [models.clone(), halfway].concat());
         for (change, [before, after]) in changes.iter().zip(models.array_windows()) {
             self.operator.make(change, before, after)?;
-            // A reboot empties conntrack, and a new egress moves the container's connections.
-            let moves = |(_, _, server): &Ends| server == Client::Visitor.name();
-            if matches!(change, Change::Reboot(_) | Change::Reject(_)) {
-                self.connections.clear();
-            } else if matches!(change, Change::Egress(..) | Change::TwinTakesOver) {
-                self.connections.retain(|ends, _| !moves(ends));
-            }
+            self.connections
+                .retain(|(_, _, server), _| !after.may_break(change, server));
         }
         self.settle(step)?;
         self.begin_epoch(step, vec![self.model.clone()]);

@@ -45,7 +45,7 @@ const FIREWALL: &str = "nft 'table inet firewall {
 const FLUSH: &str = "iptables-save >/run/rules; nft flush ruleset; iptables-restore </run/rules";
 
 const DESCRIBE: &str = "set -x +e; weft status; weft publish; weft egress; ip address; ip rule
-    ip -6 rule; ip route show table all; nft list ruleset; conntrack -L; conntrack -L -f ipv6
+    ip -6 rule; ip route show table all; ip neighbour; nft list ruleset; conntrack -L
     for name in $(ls /run/netns); do
       nsenter --net=/run/netns/$name sh -xc 'ip address; ip rule; ip -6 rule
         ip route show table all; nft list ruleset; conntrack -L'
@@ -126,12 +126,16 @@ impl Machines {
 
     fn site_flags(&self, host: Host) -> String {
         let gateway = self.world.host(Host::Office1);
-        let office = format!("--gateway quic://{}", gateway.public().0);
+        let office = if self.world.only_office_dials {
+            "--gateway --no-dial".to_owned()
+        } else {
+            format!("--gateway quic://{}", gateway.public().0)
+        };
         let flags = match host {
             Host::Office1 => "--site office --gateway".to_owned(),
             Host::Office2 => format!("--site office {}", gateway.0),
             Host::Vps1 => format!("--site first {office}"),
-            Host::Twin => format!("--nickname vps1 --site first {office}"),
+            Host::Twin => format!("--nickname vps1 --site third {office}"),
             Host::Vps2 => format!("--site second {office}"),
         };
         if host.is_in_office() && self.world.trusts_lan {
@@ -144,7 +148,17 @@ impl Machines {
     pub(super) fn join(&self, host: Host, weft: &Path) -> Result<()> {
         let (weft, flags) = (weft.display(), self.site_flags(host));
         let line = format!("ssh office1 weft token | {weft} join - {flags}");
-        self.run(host, &line).map(drop)
+        self.run(host, &line)?;
+        self.change_target(host, "add")
+    }
+
+    /// Runs `weft peer add` or `weft peer forget` for a host, if the office has to dial it.
+    pub(super) fn change_target(&self, host: Host, verb: &str) -> Result<()> {
+        if host.is_in_office() || !self.world.only_office_dials {
+            return Ok(());
+        }
+        let address = self.world.host(host).public().0;
+        self.order(&format!("weft peer {verb} quic://{address}"))
     }
 
     pub(super) fn get(&self, host: Host) -> &Machine {

@@ -162,6 +162,11 @@ pub(super) struct Model {
     /// The hosts that run the baseline, which promises less.
     pub(super) on_baseline: BTreeSet<Host>,
     pub(super) is_rejecting: bool,
+    /// The service that has its egress VIP only for IPv4 yet. That command has ended its egress
+    /// host for both IP versions.
+    half_set: Option<Service>,
+    /// The service whose egress the baseline is changing, which lets a few datagrams escape.
+    unjudged: Option<Service>,
     routes_the_office: bool,
     changes: usize,
 }
@@ -179,6 +184,8 @@ impl Model {
             first_server: Host::Vps1,
             on_baseline: hosts.filter(|_| starts_on_baseline).collect(),
             is_rejecting: false,
+            half_set: None,
+            unjudged: None,
             routes_the_office: false,
             changes: 0,
         }
@@ -217,6 +224,17 @@ impl Model {
         }
     }
 
+    /// Returns a further model that may be in effect during the last change, if that was an egress.
+    pub(super) fn halfway(&self, change: &Change) -> Option<Self> {
+        let Change::Egress(service, exit) = *change else {
+            return None;
+        };
+        let mut model = self.clone();
+        model.half_set = (exit == Some(Entrance::Vip)).then_some(service);
+        model.unjudged = (!self.on_baseline.is_empty()).then_some(service);
+        Some(model)
+    }
+
     fn replace(&mut self, service: Service, host: Host, is_one_off: bool) {
         self.containers
             .retain(|other| (other.service, other.is_one_off) != (service, is_one_off));
@@ -250,7 +268,8 @@ impl Model {
 
     /// Returns the address from which the internet hears a container.
     fn source(&self, container: &Instance, version: Version) -> IpAddr {
-        let addresses = match self.egress.get(&container.service) {
+        let is_set = version == Version::V4 || self.half_set != Some(container.service);
+        let addresses = match self.egress.get(&container.service).filter(|_| is_set) {
             Some(exit) => self.addresses(*exit),
             None => self.world.host(container.host),
         };
@@ -264,8 +283,24 @@ impl Model {
         named.any(|container| {
             let is_free = !self.egress.contains_key(&container.service);
             address == self.source(container, Version::of(address))
+                || self.unjudged == Some(container.service)
                 || (is_free && container.service.project().is_some() && is_private(address))
         })
+    }
+
+    /// Whether a change may break the open connections to the server with this name.
+    pub(super) fn may_break(&self, change: &Change, server: &str) -> bool {
+        if let Change::RollBack(host) = *change {
+            // The baseline cannot return the replies to a client that has kept its address.
+            let mut all = self.containers.iter();
+            return all.any(|container| container.name == server && container.host == host);
+        }
+        // With the baseline, a backend's replies depend on its egress too.
+        let uses_egress = server == Client::Visitor.name() || !self.on_baseline.is_empty();
+        matches!(
+            change,
+            Change::Reboot(_) | Change::Reject(_) | Change::TwinTakesOver
+        ) || (uses_egress && matches!(change, Change::Egress(..)))
     }
 
     /// Returns everything that is compared at rest.
@@ -307,7 +342,13 @@ impl Model {
                 });
                 flows.push(flow(Law::OpenAsAsked, Probe::Udp(udp)));
                 if client == Client::Visitor {
-                    flows.push(flow(Law::SteadyClients, Probe::Steady(udp)));
+                    let mut steady = flow(Law::SteadyClients, Probe::Steady(udp));
+                    // The baseline never stops translating a flow that it once has.
+                    steady
+                        .expected
+                        .client
+                        .take_if(|_| !self.on_baseline.is_empty());
+                    flows.push(steady);
                     if expected.server.is_some() && self.on_baseline.is_empty() {
                         roaming.push(flow(Law::SteadyClients, Probe::Roaming(udp)));
                     }

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::machines::Machines;
 use super::model::{Instance, Model};
 use super::story::{Change, Story};
-use super::traffic::{Station, Watch};
+use super::traffic::{BEACON_PORT, Station, Watch};
 use super::underlay::{Underlay, rp_filter};
 use super::world::{Client, Entrance, Host, MACHINE_PORT, Service, VIP, VISITOR, Version, World};
 use crate::{Fabric, deadline, host};
@@ -88,9 +88,7 @@ impl Operator {
             }
             Change::Publish(service, entrance) => self.publish(service, entrance, true),
             Change::Unpublish(service, entrance) => self.publish(service, entrance, false),
-            Change::Egress(service, exit) => {
-                self.set_egress(service, before.egress.get(&service).copied(), exit)
-            }
+            Change::Egress(service, exit) => self.set_egress(service, exit),
             Change::Ban(Some(client)) => ["default", "edge"]
                 .into_iter()
                 .try_for_each(|namespace| self.apply(&self.ban(namespace, client).to_string())),
@@ -126,13 +124,24 @@ impl Operator {
             Change::Reject(host) => run(host, "touch /run/rejected"),
             Change::Accept(host) => self.accept(host),
             Change::TwinJoins => self.machines.join(Host::Twin, &host::binary()?),
-            Change::TwinLeaves => run(Host::Twin, "weft uninstall --yes"),
+            Change::TwinLeaves => {
+                run(Host::Twin, "weft uninstall --yes")?;
+                self.machines.change_target(Host::Twin, "forget")
+            }
             Change::TwinTakesOver => {
-                self.machines.shut_down(Host::Vps1)?;
-                self.machines.order("weft peer remove vps1")
+                let old = self.machines.get(Host::Vps1).host().peer_name()?;
+                self.machines
+                    .order(&format!("weft peer remove --force {old}"))?;
+                self.machines.change_target(Host::Vps1, "forget")
             }
             Change::Upgrade(host) => self.install(host, &host::binary()?),
             Change::RollBack(host) => {
+                // The changelog asks for this, because the baseline confines no default route.
+                let is_attached =
+                    |other: &Instance| other.host == host && other.service.project().is_none();
+                if after.containers.iter().any(is_attached) {
+                    run(host, "weft expose")?;
+                }
                 self.install(host, self.baseline.as_ref().context("no baseline")?)
             }
         }
@@ -239,22 +248,14 @@ impl Operator {
         Ok(())
     }
 
-    /// Adds the new egress before it removes the old one. One host replaces another by itself.
-    fn set_egress(
-        &self,
-        service: Service,
-        old: Option<Entrance>,
-        new: Option<Entrance>,
-    ) -> Result<()> {
+    fn set_egress(&self, service: Service, new: Option<Entrance>) -> Result<()> {
         let name = full_name(service);
         for exit in new.into_iter().flat_map(|exit| self.words_for(exit)) {
             self.machines.order(&format!("weft egress {name} {exit}"))?;
         }
-        let is_host = |exit: Option<Entrance>| exit.is_some_and(|exit| exit != Entrance::Vip);
-        let left = old.filter(|_| !(is_host(old) && is_host(new)));
-        for exit in left.into_iter().flat_map(|exit| self.words_for(exit)) {
+        if new.is_none() {
             self.machines
-                .order(&format!("weft egress --remove {name} {exit}"))?;
+                .order(&format!("weft egress --remove {name}"))?;
         }
         Ok(())
     }
@@ -313,7 +314,8 @@ impl Operator {
     /// Returns a project whose container sends its first beacon at once, and then only sleeps.
     fn compose_file(&self, container: &Instance) -> Value {
         let name = &container.name;
-        let command = format!("nslookup -type=a {name} {} & exec sleep 86400", VISITOR.0);
+        let visitor = VISITOR.0;
+        let command = format!("nslookup -type=a {name} {visitor}:{BEACON_PORT} & exec sleep 86400");
         let mut networks = json!({"default": {"driver": "weft", "ipam": {"driver": "weft"}}});
         let mut joined = vec!["default"];
         if self.world.has_bridge_network && container.service == Service::Mail {

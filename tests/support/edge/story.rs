@@ -52,7 +52,7 @@ pub enum Change {
     TwinJoins,
     /// The second server uninstalls Weft.
     TwinLeaves,
-    /// The first server is shut down for good, and the admin removes it.
+    /// The admin removes the first server, which goes on running.
     TwinTakesOver,
     /// Installs this build on a host that has the baseline.
     Upgrade(Host),
@@ -96,6 +96,8 @@ impl Story {
     #[must_use]
     pub fn draw_upgrade(seed: u64) -> Self {
         let mut author = Author::new(seed);
+        // The baseline lacks `weft join --no-dial`.
+        author.model.world.only_office_dials = false;
         author.open();
         // One service has an egress host, which lets the baseline keep its visitors' addresses.
         let service = Service::NAMED[usize::from(seed % 4 >= 2)];
@@ -111,9 +113,10 @@ impl Story {
                 side.shuffle(&mut author.random);
                 side.into_iter()
                     .for_each(|host| author.step([switch(host)]));
-                // Each mixture of builds stores entries or starts containers.
+                // Each mixture of builds stores entries or starts a container. It is not Docker's,
+                // whose new MAC address the baseline's IPv6 misses for half a minute.
                 let episode = author.pick(&[
-                    Author::move_a_service,
+                    Author::move_the_game,
                     Author::change_the_entrances,
                     Author::change_an_egress,
                 ]);
@@ -143,7 +146,7 @@ impl fmt::Display for Story {
 
 /// Each adds a few steps that belong together.
 const EPISODES: [fn(&mut Author); 16] = [
-    Author::move_a_service,
+    Author::move_both_services,
     Author::run_a_job,
     Author::change_the_entrances,
     Author::change_an_egress,
@@ -183,6 +186,7 @@ impl Author {
             has_static_route: random.random_bool(0.3),
             has_public_resolver: random.random_bool(0.5),
             has_cloud_nat: random.random_bool(0.5),
+            only_office_dials: random.random_bool(0.6),
             trusts_lan: random.random_bool(0.5),
             exposes: random.random_bool(0.6),
             has_bridge_network: random.random_bool(0.3),
@@ -262,11 +266,15 @@ impl Author {
         }
     }
 
-    fn move_a_service(&mut self) {
-        for service in Service::NAMED {
-            let deployment = self.deployment(service);
-            self.step([deployment]);
-        }
+    fn move_the_game(&mut self) {
+        let deployment = self.deployment(Service::Game);
+        self.step([deployment]);
+    }
+
+    fn move_both_services(&mut self) {
+        let deployment = self.deployment(Service::Mail);
+        self.step([deployment]);
+        self.move_the_game();
     }
 
     fn run_a_job(&mut self) {

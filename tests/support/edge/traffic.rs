@@ -26,7 +26,7 @@ const STEADY_INTERVAL: Duration = Duration::from_millis(600);
 /// Ends the thread of a connection whose client's FIN cannot arrive.
 const IDLE_LIMIT: Duration = Duration::from_secs(900);
 /// Beacons are DNS queries, which a Docker container's own command can send too.
-const BEACON_PORT: u16 = 53;
+pub(super) const BEACON_PORT: u16 = 5300;
 
 /// The sockets from which a container sends beacons to the visitor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

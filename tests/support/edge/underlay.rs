@@ -22,12 +22,12 @@ const ABROAD: u8 = 5;
 
 const FORWARD: &str = "sysctl -qw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1\n";
 
-/// The office's router forwards Weft's port and the published ones, and nothing else.
+/// The office's router forwards the published ports, and nothing else.
 const OFFICE_FIREWALL: &str = "nft -f - <<END
 table inet router {
   set ports {
     type inet_proto . inet_service
-    elements = { udp . 6783, tcp . 25, tcp . 443, udp . 5003, udp . 27018 }
+    elements = { tcp . 25, tcp . 443, udp . 5003, udp . 27018 }
   }
   chain inward {
     type nat hook prerouting priority dstnat
@@ -43,6 +43,8 @@ table inet router {
   }
 }
 END\n";
+
+const FORWARD_WEFT: &str = "nft add element inet router ports { udp . 6783 }\n";
 
 const CLOUD_NAT: &str = "nft -f - <<END
 table ip cloud {
@@ -96,6 +98,11 @@ fn office_router(fabric: &Fabric, world: &World) -> Result<crate::Host> {
         &plug_in(LINE, UPLINK),
         &format!("ip route add 198.18.20.53 via {}\n", camera.0),
         OFFICE_FIREWALL,
+        if world.only_office_dials {
+            ""
+        } else {
+            FORWARD_WEFT
+        },
     ];
     run(router.netns(), &script.concat())?;
     Ok(router)

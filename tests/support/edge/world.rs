@@ -234,6 +234,8 @@ pub struct World {
     pub has_public_resolver: bool,
     /// Whether vps2 has a private IPv4 address, which its provider translates.
     pub has_cloud_nat: bool,
+    /// Whether the office forwards no port for Weft, so that only it can dial.
+    pub only_office_dials: bool,
     /// Whether the office's hosts use fastpath between them.
     pub trusts_lan: bool,
     /// Whether hosts are exposed before they attach a container.
