@@ -13,7 +13,7 @@
 //!
 //! `stored.rs` has everything else that a user can store, `observations.rs` Docker's containers,
 //! `runtimes.rs` the others, `commands.rs` the baseline's documented commands, and `edge.rs` the
-//! entries that the baseline cannot read.
+//! published ports and egresses of rented servers.
 //! `tests/package/units.sh` upgrades its package and its units.
 //!
 //! `WEFT_BASELINE_BIN` is the directory of the baseline's binaries. `make e2e-upgrade` builds them

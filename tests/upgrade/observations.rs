@@ -1,8 +1,7 @@
 //! What Docker's containers observe, through an upgrade and a rollback: what each name leads to,
 //! who reaches whom, and which address a server sees.
 //!
-//! The baseline is the oracle. Any difference from it fails the test, unless [`CHANGES`] names the
-//! changelog's words for it.
+//! The baseline is the oracle. Any difference from it fails the test.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -59,46 +58,6 @@ enum Question {
 
 /// The answers by client and question; empty if there was none.
 type Observations = BTreeMap<(&'static str, usize, Question), String>;
-
-/// An answer that is not the baseline's.
-#[derive(Debug)]
-struct Difference<'a> {
-    client: &'a str,
-    question: &'a Question,
-    before: &'a str,
-    now: &'a str,
-    drops_input: bool,
-}
-
-impl Difference<'_> {
-    fn is_new_name(&self) -> bool {
-        matches!(self.question, Question::Name(_)) && self.before.is_empty()
-    }
-}
-
-/// The words of the changelog, and the differences that they announce.
-type Change = (&'static str, fn(&Difference<'_>) -> bool);
-
-const CHANGES: [Change; 5] = [
-    ("Containers resolve names behind ufw", |one| {
-        one.drops_input && one.is_new_name()
-    }),
-    ("An exposed host's nickname resolves", |one| {
-        one.is_new_name() && *one.question == Question::Name("host1".into())
-    }),
-    ("has a network of another driver", |one| {
-        let keeps_old_ones = one.before.split(' ').all(|old| one.now.contains(old));
-        one.client == "mixed" && matches!(one.question, Question::Name(_)) && keeps_old_ones
-    }),
-    ("names on Weft come before those on a bridge", |one| {
-        let is_own_name = *one.question == Question::Name("mixed".into());
-        one.client == "mixed" && is_own_name && one.now.starts_with("10.")
-    }),
-    ("from its own address on that network", |one| {
-        let is_answered = !one.before.is_empty() && !one.now.is_empty();
-        one.client == "app" && matches!(one.question, Question::Source(_)) && is_answered
-    }),
-];
 
 /// Starts the containers, and returns all their addresses on Weft.
 fn start_containers(machines: &[Machine]) -> Result<Vec<String>> {
@@ -163,21 +122,10 @@ fn settle(machines: &[Machine], questions: &[Question]) -> Result<Observations> 
     Ok(last)
 }
 
-fn compare(baseline: &Observations, now: &Observations, drops_input: bool) -> Result<()> {
-    let differences = baseline
-        .iter()
-        .zip(now.values())
-        .map(|((key, before), now)| Difference {
-            client: key.0,
-            question: &key.2,
-            before,
-            now,
-            drops_input,
-        });
-    let is_announced = |one: &Difference<'_>| CHANGES.iter().any(|(_, covers)| covers(one));
-    let unannounced = differences.filter(|one| one.before != one.now && !is_announced(one));
-    let unannounced = Vec::from_iter(unannounced);
-    ensure!(unannounced.is_empty(), "{unannounced:#?}");
+fn compare(baseline: &Observations, now: &Observations) -> Result<()> {
+    let pairs = baseline.iter().zip(now.values());
+    let differences = Vec::from_iter(pairs.filter(|((_, before), now)| before != now));
+    ensure!(differences.is_empty(), "before and now: {differences:#?}");
     Ok(())
 }
 
@@ -225,24 +173,16 @@ fn upgrade_and_roll_back(drops_input: bool) -> Result<()> {
                 .filter(|(key, _)| matches!(key.2, Question::Name(_)) == is_name)
                 .count()
         };
-        ensure!(
-            count(false) > 30 && (drops_input || count(true) > 30),
-            "{baseline:#?}"
-        );
+        ensure!(count(false) > 30 && count(true) > 30, "{baseline:#?}");
 
         for (host, build) in [(0, new), (1, new), (0, old), (1, old)] {
             install(&machines, &[host], build)?;
             deadline::until("containers observe what they did", SETTLED, || {
-                compare(&baseline, &observe(&machines, &questions)?, drops_input).map(Some)
+                compare(&baseline, &observe(&machines, &questions)?).map(Some)
             })
             .with_context(|| format!("after host {host} has changed to {}", build.name))?;
-            if !drops_input {
-                machines[host].shell("weft status --wait")?;
-                visit(&machines[host]).context(build.name)?;
-            }
-        }
-        if drops_input {
-            return Ok(());
+            machines[host].shell("weft status --wait")?;
+            visit(&machines[host]).context(build.name)?;
         }
 
         // An upgrade restarts the router before the plugin, and a container may start in between.
@@ -265,15 +205,4 @@ fn dockers_containers_observe_the_same_through_an_upgrade_and_a_rollback() -> Re
 #[test]
 fn they_observe_the_same_behind_an_input_chain_that_drops() -> Result<()> {
     upgrade_and_roll_back(true)
-}
-
-#[test]
-fn the_changelog_announces_each_change() -> Result<()> {
-    let changelog = include_str!("../../CHANGELOG.md");
-    let section = changelog.split("\n## ").nth(1).context("no section")?;
-    let section = Vec::from_iter(section.split_whitespace()).join(" ");
-    for (words, _) in CHANGES {
-        ensure!(section.contains(words), "the changelog lacks `{words}`");
-    }
-    Ok(())
 }

@@ -1,6 +1,6 @@
-//! A cluster that the baseline's own `weft init` and `weft join` have set up, with every kind of
-//! thing that a user can store. Hosts change their build as the guide says: by that build's
-//! `weft init`.
+//! A cluster that one build's own `weft init` and `weft join` have set up, with every kind of thing
+//! that a user of the baseline can store. Hosts change their build as the guide says: by that
+//! build's `weft init`.
 //!
 //! host1 and host2 are admins, and host3 is a member. host4 comes and goes.
 
@@ -20,7 +20,7 @@ const POLICY: &str = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy,
   ingress: [{from: [{podSelector: {matchLabels: {name: web}}}]}]}}";
 
 /// Stops a router, and waits for its end.
-pub(crate) const STOP: &str = "lock=/var/lib/weft/lock; kill $(cat $lock); flock $lock true";
+const STOP: &str = "lock=/var/lib/weft/lock; kill $(cat $lock); flock $lock true";
 
 /// The commands that store something, each with the index of its host.
 const SET_UP: &[(usize, &str)] = &[
@@ -60,7 +60,28 @@ const SET_UP: &[(usize, &str)] = &[
     ),
     (0, "weft publish 192.0.2.50:80 web:8080"),
     (1, "weft egress db 192.0.2.51"),
+    (0, "weft publish 192.0.2.50:5000-5010/udp web:6000"),
+    (0, "weft publish host2:25 web:2525"),
+    (1, "weft publish host3:27015-27020/udp db:27015"),
+    (0, "weft egress web host2"),
+    (0, "weft name nas 192.168.1.50"),
+    (1, "weft name '*.apps.example' 192.168.1.60"),
+    (
+        0,
+        "echo '{apiVersion: policy.networking.k8s.io/v1alpha2, kind: ClusterNetworkPolicy,
+          metadata: {name: fence}, spec: {tier: Admin, priority: 1, subject: {namespaces: {}},
+          egress: [{action: Deny, to: [{nodes: {}}]}]}}' | weft policy apply -",
+    ),
+    (1, "weft init --flow-cache false"),
 ];
+
+/// What this build refuses, but must keep.
+const ONLY_THE_BASELINE: &[(usize, &str)] = &[(
+    0,
+    "echo '{apiVersion: policy.networking.k8s.io/v1alpha2, kind: ClusterNetworkPolicy,
+      metadata: {name: host-bits}, spec: {tier: Admin, priority: 2, subject: {namespaces: {}},
+      egress: [{action: Deny, to: [{networks: [203.0.113.5/24]}]}]}}' | weft policy apply -",
+)];
 
 /// What shows the stored things: a command, the list in its JSON, and the keys that must stay.
 const LISTS: &[(&str, &str, &[&str])] = &[
@@ -71,7 +92,8 @@ const LISTS: &[(&str, &str, &[&str])] = &[
     ),
     ("status", "/peers", &["name", "nickname", "role"]),
     ("status names", "", &["names", "addresses", "peer"]),
-    ("entries", "/entries", &["name", "value", "author"]),
+    // An admin that binds an entry of the baseline to its peer becomes its author.
+    ("entries", "/entries", &["name", "value"]),
     ("publish", "/published", &["address", "port", "to"]),
     ("egress", "/egress", &["address", "name"]),
     ("route", "/routes", &["subnet", "host"]),
@@ -100,7 +122,14 @@ pub(crate) fn persist(machine: &Machine, weft: &Path, line: &str) -> Result<()> 
     deadline::until(line, SOON, || shell(machine, weft, line).map(Some)).map(drop)
 }
 
-fn stored(machine: &Machine) -> Result<BTreeMap<String, Value>> {
+/// What a host shows of the stored things, by the command that shows them.
+type Stored = BTreeMap<String, Value>;
+
+fn stored_on_members(machines: &[Machine]) -> Result<Vec<Stored>> {
+    machines[..3].iter().map(stored).collect()
+}
+
+fn stored(machine: &Machine) -> Result<Stored> {
     let read = |command: &str| -> Result<Value> {
         Ok(machine.shell(&format!("weft -o json {command}"))?.parse()?)
     };
@@ -127,11 +156,16 @@ fn stored(machine: &Machine) -> Result<BTreeMap<String, Value>> {
 /// Checks that the stored things are also in effect.
 fn check_effects(machines: &[Machine], weft: &Path) -> Result<()> {
     let ping = "ping -c 1 -W 1";
+    let resolves =
+        |name, address| format!("ip netns exec web getent ahostsv4 {name} | grep {address}");
     for (host, line) in [
         (0, format!("ip netns exec web {ping} db")),
         (0, format!("ip netns exec web {ping} fd00:32::10.32.0.5")),
         (0, "ip route get 198.51.100.9 | grep weft".to_owned()),
         (0, "weft ipam lookup --id claimed".to_owned()),
+        (0, format!("! ip netns exec web {ping} 192.0.2.2")),
+        (0, resolves("nas", "192.168.1.50")),
+        (0, resolves("shop.apps.example", "192.168.1.60")),
         (1, "weft ipam lookup --id allocated".to_owned()),
         (1, format!("ip netns exec stranger {ping} www")),
         (1, format!("! ip netns exec stranger {ping} 10.32.0.5")),
@@ -172,6 +206,33 @@ fn check_admission(host4: &Machine, build: &Build) -> Result<()> {
     run("ssh host1 cat /root/reusable | $weft join - && weft uninstall --yes").map(drop)
 }
 
+/// Sets the cluster up with a build, and returns what its hosts have stored once they agree.
+fn set_up(machines: &[Machine], build: &Build, lines: &[(usize, &str)]) -> Result<Vec<Stored>> {
+    for (host, line) in lines {
+        persist(&machines[*host], &build.weft, line)?;
+    }
+    check_effects(machines, &build.weft)?;
+    let (found, _) = deadline::until("the hosts agree", SOON, || {
+        let found = stored_on_members(machines)?;
+        let agree = |key: &str| found.iter().all(|host| host[key] == found[0][key]);
+        let is_settled = agree("entries /entries") && agree("status names ");
+        Ok((is_settled && stored_on_members(machines)? == found).then_some(found))
+    })?;
+    Ok(found)
+}
+
+/// Changes the builds of some hosts in each step, which must change nothing that is stored.
+fn switch(machines: &[Machine], before: &[Stored], steps: &[(&[usize], &Build)]) -> Result<()> {
+    let now = || stored_on_members(machines);
+    for (hosts, build) in steps {
+        install(machines, hosts, build)
+            .and_then(|()| wait_unchanged("the hosts have what they had", before, now))
+            .and_then(|()| check_effects(machines, &build.weft))
+            .with_context(|| format!("after {hosts:?} have changed to {}", build.name))?;
+    }
+    Ok(())
+}
+
 #[test]
 fn everything_that_the_baseline_has_stored_outlasts_upgrades_and_rollbacks() -> Result<()> {
     scenario(|fabric| {
@@ -180,22 +241,7 @@ fn everything_that_the_baseline_has_stored_outlasts_upgrades_and_rollbacks() -> 
             other: new,
         } = &Builds::find(fabric)?;
         let machines = Machine::several(fabric, 4)?;
-        for (host, line) in SET_UP {
-            persist(&machines[*host], &old.weft, line)?;
-        }
-        check_effects(&machines, &old.weft)?;
-        let all = || machines[..3].iter().map(stored).collect::<Result<Vec<_>>>();
-        let (before, _) = deadline::until("the hosts agree", SOON, || {
-            let found = all()?;
-            let agree = |key: &str| found.iter().all(|one| one[key] == found[0][key]);
-            let has_snat = machines[..3].iter().all(|one| {
-                let addresses = one.shell("ip -oneline address show weft to 10.32.0.0/12");
-                addresses.is_ok_and(|listed| listed.lines().count() == 2)
-            });
-            let is_settled = agree("entries /entries") && agree("status names ") && has_snat;
-            Ok((is_settled && all()? == found).then_some(found))
-        })?;
-
+        let before = set_up(&machines, old, &[SET_UP, ONLY_THE_BASELINE].concat())?;
         let steps: [(&[usize], &Build); 8] = [
             (&[2], new),
             (&[0], new),
@@ -206,16 +252,24 @@ fn everything_that_the_baseline_has_stored_outlasts_upgrades_and_rollbacks() -> 
             (&[2], old),
             (&[1], old),
         ];
-        for (hosts, build) in steps {
-            install(&machines, hosts, build)
-                .and_then(|()| wait_unchanged("the hosts have what they had", &before, all))
-                .and_then(|()| check_effects(&machines, &build.weft))
-                .with_context(|| format!("after {hosts:?} have changed to {}", build.name))?;
-        }
+        switch(&machines, &before, &steps)?;
 
         // The newcomer has the other build than the admin that lets it in.
         check_admission(&machines[3], new)?;
         install(&machines, &[0], new)?;
         check_admission(&machines[3], old)
+    })
+}
+
+#[test]
+fn the_baseline_reads_the_same_things_if_this_build_has_stored_them() -> Result<()> {
+    scenario(|fabric| {
+        let Builds {
+            running: old,
+            other: new,
+        } = &Builds::find(fabric)?;
+        let machines = Machine::several(fabric, 4)?;
+        let before = set_up(&machines, new, SET_UP)?;
+        switch(&machines, &before, &[(&[0, 1, 2], old), (&[0, 1, 2], new)])
     })
 }
