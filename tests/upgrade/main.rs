@@ -25,6 +25,7 @@ mod checks;
 mod cluster;
 mod commands;
 mod edge;
+mod listings;
 mod observations;
 mod runtimes;
 mod stored;
