@@ -340,8 +340,7 @@ impl VipController {
         }
         let name = backend.name();
         let remedy = if backend.lacks_default_route() {
-            Remedy::new("give the containers of this host their default routes")
-                .with(self.settings.host.weft(["expose"]))
+            Remedy::new("run `weft expose` on this host, which gives its containers default routes")
         } else {
             Remedy::new("attach it again with a default route through this host")
         };
