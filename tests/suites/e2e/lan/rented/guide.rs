@@ -1,8 +1,7 @@
 //! `docs/rented-server.md` and the README's quick start, typed as they are written.
 //!
 //! ```text
-//!   vps, vps2 ── 1:1 NAT ──┬── NAT ── office1
-//!                        laptop
+//!   vps, vps2, laptop ── 1:1 NAT ── internet ── NAT ── office1
 //! ```
 
 use std::net::Ipv4Addr;
@@ -39,6 +38,8 @@ struct Internet {
     machines: Vec<Machine>,
     /// The public addresses of the two servers.
     public: [Ipv4Addr; 2],
+    /// The laptop's public address. An egress does not apply to private ones.
+    visitor: Ipv4Addr,
     _outside: Greeter,
     _wan: Wan,
 }
@@ -52,11 +53,12 @@ impl Internet {
             fabric.host_on("vps2", &[3])?,
         ];
         let wan = Wan::new(fabric, &hosts)?;
-        let edges = [Edge::OneToOne, Edge::Nat, Edge::Public, Edge::OneToOne];
+        let edges = [Edge::OneToOne, Edge::Nat, Edge::OneToOne, Edge::OneToOne];
         for (site, edge) in (0..).zip(edges) {
             wan.set_edge(site, edge)?;
         }
         let public = [0, 3].map(|at| wan.public_address(&hosts[at]));
+        let visitor = wan.public_address(&hosts[2]);
         let outside = Greeter::start(hosts[2].netns(), "outside")?;
         let mut machines = Vec::new();
         for host in hosts {
@@ -69,6 +71,7 @@ impl Internet {
         Ok(Self {
             machines,
             public,
+            visitor,
             _outside: outside,
             _wan: wan,
         })
@@ -79,8 +82,7 @@ impl Internet {
     }
 
     fn laptop(&self) -> (&Netns, Ipv4Addr) {
-        let host = self.machines[2].host();
-        (host.netns(), host.address())
+        (self.machines[2].host().netns(), self.visitor)
     }
 
     /// Types a section of a page, with a placeholder replaced.
