@@ -36,7 +36,7 @@ SUITES := $(filter-out lints podman soak upgrade,$(ALL_SUITES))
 # The test binaries of `make test`, and those that `make test-all` adds: first the ones that mostly
 # wait, then the CPU-bound ones.
 QUICK_ON_HOSTS := smoke $(call tests_in,$(PRODUCT))
-SLOW_ON_HOSTS := chaos cni e2e fault networks
+SLOW_ON_HOSTS := chaos cni e2e edge fault networks
 SLOW_OTHERS := $(filter-out $(QUICK_ON_HOSTS) $(SLOW_ON_HOSTS),$(SUITES))
 SLOW_UNITS := $(shell grep '^[a-z]' tests/scripts/slow.txt)
 ALL_TESTS := --lib --bins $(addprefix --test=,$(sort $(QUICK_ON_HOSTS) $(SUITES)))
@@ -108,6 +108,7 @@ test-without-root: setup-demo test demos
 	@WEFT_RUN_ALL= tests/scripts/without-root.sh $(MAKE) --no-print-directory test
 
 NIGHTLY := test-timed e2e-internet e2e-chaos e2e-networks e2e-networks-kernel e2e-underlays \
+  e2e-edge \
   e2e-policies e2e-soak sim-worlds sim-membership fuzz fuzz-tenant bench-instructions bench-scale \
   check-features e2e-kernel e2e-package e2e-units e2e-upgrade e2e-podman e2e-names e2e-docker-13 \
   e2e-used-hosts e2e-admission e2e-kubernetes-all e2e-rollout e2e-conformance test-without-root
@@ -257,6 +258,12 @@ e2e-networks-kernel: tested
 	$(NETWORKS) WEFT_SEEDS=$(or $(SEEDS),20) $(RUN_TESTS) \
 	  --config 'target.$(HOST).runner = ["$(CURDIR)/tests/kernels/run.sh", "$(or $(DEBIAN),12)"]' \
 	  --test=networks -- --nocapture $(NETWORKS_TEST)
+
+# SEEDS=1: how many.
+### 40 generated stories of an office and its rented servers; tests/README.md
+e2e-edge: tested
+	WEFT_SEED=$(SEED) WEFT_SEEDS=$(or $(SEEDS),40) \
+	  $(RUN_TESTS) --test=edge -- --nocapture generated_
 
 # SEEDS=1: how many.
 ### 50 generated hosts that are in use, before and after Weft; tests/README.md

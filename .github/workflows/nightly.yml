@@ -34,6 +34,7 @@ jobs:
           - bench-scale
           - check-features audit
           - e2e-upgrade e2e-podman e2e-names e2e-docker-13 e2e-used-hosts
+          - e2e-edge
           - e2e-kernel e2e-package e2e-units
           - e2e-admission e2e-kubernetes-all
           - e2e-rollout

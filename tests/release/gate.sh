@@ -75,6 +75,7 @@ stage migration e2e-kubernetes MODES="flannel weave"
 stage rollout e2e-kubernetes MODES=rollout
 
 stage networks e2e-networks SEEDS=24
+stage edge e2e-edge SEEDS=8
 stage used-hosts e2e-used-hosts SEEDS=12
 stage underlays e2e-underlays SEEDS=6
 stage policies e2e-policies SEEDS=100

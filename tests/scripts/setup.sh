@@ -233,6 +233,7 @@ if [ "$part" = test-all ] && command -v apt-get >/dev/null; then
     firewalld ufw network-manager systemd udev dbus-daemon
   unpack /opt/weft-tests/lan usr/sbin/sshd openssh-server openssh-client keepalived dnsmasq-base \
     avahi-daemon mdns-scan cyclonedds-tools
+  unpack /opt/weft-tests/mail usr/sbin/postfix postfix
 fi
 if [ "$part" = bench ] && command -v apt-get >/dev/null; then
   postgres=$(apt-cache depends postgresql | sed -n 's/.*Depends: postgresql-\([0-9]*\)$/\1/p')

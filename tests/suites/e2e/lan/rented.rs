@@ -7,19 +7,17 @@
 //! ```
 //!
 //! `internet` is the default gateway of all, so a container that leaves the wrong way is seen.
+//! The generated test of the edge is `suites/edge`.
 
 mod binding;
 mod guide;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 
-use anyhow::{Context as _, Result, ensure};
-use rand::rngs::StdRng;
-use rand::{RngExt as _, SeedableRng as _};
-use weft_tests::dns::addresses;
+use anyhow::{Result, ensure};
 use weft_tests::policies::file::apply;
 use weft_tests::problems::{Code, wait_ended, wait_problem};
-use weft_tests::{Container, Fabric, Host, deadline, host, kernel, scenario, seeds};
+use weft_tests::{Container, Fabric, Host, deadline, host, kernel, scenario};
 
 use super::visits::{Greeter, Greeting, PORT, ask, visit, wait_greeting};
 use super::{SOON, WITH_IPV6};
@@ -28,21 +26,11 @@ use super::{SOON, WITH_IPV6};
 const PUBLIC: [&str; 2] = ["203.0.113.10", "2001:db8:1::10"];
 const VISITOR: [&str; 2] = ["203.0.113.1", "2001:db8:1::1"];
 const NAS: [&str; 2] = ["10.99.2.254", "2001:db8:2::fe"];
-/// Admits the visitor, but no address of the overlay.
-const ADMIT: &str = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: web},
-  spec: {podSelector: {}, ingress: [{from: [{ipBlock: {cidr: 203.0.113.0/24}},
-    {ipBlock: {cidr: '2001:db8:1::/64'}}]}]}}";
 /// Admits all but the visitor.
 const DENY: &str = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: web},
   spec: {podSelector: {}, ingress: [{from: [{ipBlock: {cidr: 10.0.0.0/8}},
     {ipBlock: {cidr: 'fd00::/8'}}]}]}}";
-/// Keeps all containers from the office's LAN.
-const FENCE: &str = "{apiVersion: policy.networking.k8s.io/v1alpha2, kind: ClusterNetworkPolicy,
-  metadata: {name: fence}, spec: {tier: Admin, priority: 1, subject: {namespaces: {}},
-  egress: [{action: Deny, to: [{networks: [10.99.2.0/24, '2001:db8:2::/64']}]}]}}";
-const TCP: [&str; 2] = ["vps:443", "web:8443"];
-/// The range changes its numbers, and has the server's port in its middle.
-const UDP: [&str; 2] = ["vps:5000-5005/udp", "web:8440"];
+/// A port in the middle of the published range.
 const UDP_PORT: u16 = 5003;
 
 struct Company {
@@ -127,158 +115,28 @@ fn socket(address: &str, port: u16) -> Result<SocketAddr> {
     Ok(SocketAddr::new(address.parse()?, port))
 }
 
-/// What the commands have asked for.
-#[derive(Debug, Default)]
-struct Model {
-    backend_host: usize,
-    has_tcp: bool,
-    has_udp: bool,
-    has_egress: bool,
-    has_name: bool,
-    has_fence: bool,
-    /// The policy; empty for none.
-    policy: &'static str,
-}
+/// Waits until the server forwards its ports to `web`, which is on office2, and is its egress.
+fn wait_forwarding(company: &Company, web: &Container) -> Result<()> {
+    let visitor = company.internet.netns();
+    for version in 0..2 {
+        let real: IpAddr = VISITOR[version].parse()?;
+        let is_right = |said: &Greeting| said.server == "web" && said.client == real;
+        wait_greeting(visitor, socket(PUBLIC[version], 443)?, is_right)?;
+        // This client keeps its port, and so its conntrack entries.
+        let udp = socket(PUBLIC[version], UDP_PORT)?;
+        deadline::until_true(&format!("UDP to {udp}"), SOON, || {
+            Ok(ask(visitor, 40_000, udp)?.is_ok_and(|said| is_right(&said)))
+        })?;
+        let sshd = socket(PUBLIC[version], PORT)?;
+        wait_greeting(visitor, sshd, |said| said.server == "sshd")?;
 
-impl Model {
-    /// Waits until each flow does what the guide promises.
-    fn check(&self, company: &Company, web: &Container, name: &str) -> Result<()> {
-        let visitor = company.internet.netns();
-        let leaves_by_server = self.has_egress || self.backend_host == 0;
-        let admits = self.policy != DENY;
-        let source = own_addresses(if leaves_by_server {
-            0
-        } else {
-            self.backend_host
-        });
-        let own = own_addresses(self.backend_host);
-        for version in 0..2 {
-            let real: IpAddr = VISITOR[version].parse()?;
-            let is_right = |said: &Greeting| said.server == name && said.client == real;
-            let is_expected = |is_open: bool, said: std::io::Result<Greeting>| match said {
-                Ok(said) => is_open && is_right(&said),
-                Err(_) => !is_open,
-            };
-            let [tcp, udp] = [443, UDP_PORT].map(|port| socket(PUBLIC[version], port));
-            let [tcp, udp] = [tcp?, udp?];
-            deadline::until_true(&format!("TCP to {tcp}"), SOON, || {
-                Ok(is_expected(self.has_tcp && admits, visit(visitor, tcp)?))
+        for (to, source) in [(VISITOR, own_addresses(0)), (NAS, own_addresses(2))] {
+            wait_greeting(web.netns(), socket(to[version], PORT)?, |said| {
+                said.client.to_string() == source[version]
             })?;
-            deadline::until_true(&format!("UDP to {udp}"), SOON, || {
-                Ok(is_expected(self.has_udp && admits, ask(visitor, 0, udp)?))
-            })?;
-            // This client keeps its port, and so its conntrack entries.
-            deadline::until_true(&format!("the same UDP flow to {udp}"), SOON, || {
-                Ok(ask(visitor, 40_000, udp)?.is_ok() == (self.has_udp && admits))
-            })?;
-
-            let seen_as = |to: &str, expected: &str| {
-                wait_greeting(web.netns(), socket(to, PORT)?, |said| {
-                    said.client.to_string() == expected
-                })
-            };
-            seen_as(VISITOR[version], &source[version])?;
-            if self.has_fence {
-                let nas = socket(NAS[version], PORT)?;
-                let is_closed = || Ok(visit(web.netns(), nas)?.is_err());
-                deadline::until_true("the LAN is closed", SOON, is_closed)?;
-            } else if self.backend_host > 0 {
-                seen_as(NAS[version], &own[version])?;
-            }
-            if self.has_tcp && self.policy.is_empty() {
-                let own_host = company.hosts[self.backend_host].netns();
-                wait_greeting(own_host, tcp, |said| said.server == name)
-                    .context("from the backend's own host")?;
-            }
-            let sshd = socket(PUBLIC[version], PORT)?;
-            wait_greeting(visitor, sshd, |said| said.server == "sshd")?;
         }
-        let nas = Vec::from_iter(self.has_name.then_some(NAS[0].parse::<Ipv4Addr>()?));
-        let resolves = || Ok(addresses(web.netns(), "nas.weft.internal")? == nas);
-        deadline::until_true("the machine's name", SOON, resolves).map(drop)
-    }
-
-    /// Takes the server away for a moment. Meanwhile nothing may leave by the office's address.
-    fn restart_server(&self, company: &mut Company, web: &Container) -> Result<()> {
-        let office = company.hosts[1].address().to_string();
-        let server = &mut company.hosts[0];
-        server.kill()?;
-        server.netns().ip("link set eth0 down")?;
-        if self.has_egress && self.backend_host > 0 {
-            for visitor in VISITOR {
-                ensure!(visit(web.netns(), socket(visitor, PORT)?)?.is_err());
-            }
-        }
-        server.netns().ip("link set eth0 up")?;
-        server.launch(&[WITH_IPV6[0], WITH_IPV6[1], &office])?;
-        server.wait_ready().map(drop)
-    }
-}
-
-fn follow_seed(fabric: &Fabric, seed: u64) -> Result<()> {
-    let mut random = StdRng::seed_from_u64(seed);
-    let mut company = Company::new(
-        fabric,
-        seed.is_multiple_of(2).then_some("a secret of the test"),
-    )?;
-    company.hosts[0].expect(&["expose"])?;
-    let mut model = Model {
-        backend_host: 1,
-        ..Model::default()
-    };
-    let mut name = "first".to_owned();
-    let mut web = company.start_web(fabric, 1, &name)?;
-    for step in 0..12 {
-        let toggle = |is_on: &mut bool, command: &str, [first, second]: [&str; 2]| {
-            *is_on = !*is_on;
-            let last = if *is_on { second } else { "--remove" };
-            company.weft(&format!("{command} {first} {last}"))
-        };
-        // The first steps turn the ports and the egress on.
-        let change = if step < 3 {
-            step
-        } else {
-            random.random_range(0..10)
-        };
-        match change {
-            0 => _ = toggle(&mut model.has_tcp, "publish", TCP)?,
-            1 => _ = toggle(&mut model.has_udp, "publish", UDP)?,
-            2 => _ = toggle(&mut model.has_egress, "egress", ["web", "vps"])?,
-            3 | 5 => {
-                if change == 3 {
-                    model.policy = ["", ADMIT, DENY][random.random_range(0..3)];
-                } else {
-                    model.has_fence = !model.has_fence;
-                }
-                let fence = if model.has_fence { FENCE } else { "" };
-                company.weft("policy remove --all")?;
-                let policies = [model.policy, fence].into_iter();
-                let policies = Vec::from_iter(policies.filter(|one| !one.is_empty()));
-                apply(fabric, &company.hosts[1], &policies.join("\n---\n"))?;
-            }
-            6 => _ = toggle(&mut model.has_name, "name", ["nas", NAS[0]])?,
-            7 => model.restart_server(&mut company, &web.0)?,
-            4 => {
-                let host = &company.hosts[random.random_range(0..3)];
-                kernel::nft(host.netns(), "flush ruleset")?;
-            }
-            _ => {
-                company.hosts[model.backend_host].expect(&["detach", web.0.netns().name()])?;
-                model.backend_host = random.random_range(0..3);
-                name = format!("web{step}");
-                web = company.start_web(fabric, model.backend_host, &name)?;
-            }
-        }
-        model
-            .check(&company, &web.0, &name)
-            .with_context(|| format!("seed {seed}, step {step}, change {change}: {model:?}"))?;
     }
     Ok(())
-}
-
-#[test]
-fn the_edge_follows_its_model_through_moves_policies_restarts_and_flushes() -> Result<()> {
-    seeds(0..2).try_for_each(|seed| scenario(|fabric| follow_seed(fabric, seed)))
 }
 
 #[test]
@@ -289,14 +147,7 @@ fn nothing_leaves_while_the_server_is_dead_and_its_successor_takes_over() -> Res
         company.weft(&format!("publish {}:443 web:8443", PUBLIC[0]))?;
         company.weft("publish vps:5000-5005/udp web:8440-8445")?;
         company.weft("egress web vps")?;
-        let model = Model {
-            backend_host: 2,
-            has_tcp: true,
-            has_udp: true,
-            has_egress: true,
-            ..Model::default()
-        };
-        model.check(&company, &web, "web")?;
+        wait_forwarding(&company, &web)?;
         // The provider would answer at this private address, and the office reaches it.
         company
             .internet
@@ -324,7 +175,7 @@ fn nothing_leaves_while_the_server_is_dead_and_its_successor_takes_over() -> Res
         company.hosts[0].launch(&[WITH_IPV6[0], WITH_IPV6[1], &office])?;
         company.weft(&format!("peer remove --force {old}"))?;
         wait_ended(&company.hosts[1], Code::VipWithoutOwner)?;
-        model.check(&company, &web, "web")
+        wait_forwarding(&company, &web)
     })
 }
 
