@@ -111,7 +111,8 @@ NIGHTLY := test-timed e2e-internet e2e-chaos e2e-networks e2e-networks-kernel e2
   e2e-edge \
   e2e-policies e2e-soak sim-worlds sim-membership fuzz fuzz-tenant bench-instructions bench-scale \
   check-features e2e-kernel e2e-package e2e-units e2e-upgrade e2e-podman e2e-names e2e-docker-13 \
-  e2e-used-hosts e2e-admission e2e-kubernetes-all e2e-rollout e2e-conformance test-without-root
+  e2e-used-hosts e2e-admission e2e-kubernetes-all e2e-rollout e2e-conformance test-without-root \
+  e2e-cache-kernels-all
 ## tier 3, hours: wall-clock limits, instruction counts, fuzzing, upgrades, other kernels, all
 ## Kubernetes modes
 test-nightly: export WEFT_DUMP ?= $(abspath $(TARGET))/dump
@@ -335,11 +336,17 @@ e2e-kernel: tested
 	@tests/scripts/setup.sh kernels
 	@tests/kernels/e2e.sh $(DEBIAN)
 
-### the flow cache's programs on the kernel of Debian 13, whose verifier is stricter than later ones
-e2e-verifier: tested
+### the flow cache under a router, on the kernels of Debian 12 and 13 with their mitigations
+e2e-cache-kernels: tested
 	@tests/scripts/setup.sh kernels
-	$(RUN_TESTS) --config 'target.$(HOST).runner = ["$(CURDIR)/tests/kernels/run.sh", "13"]' \
-	  --test=cache -- --test-threads=1 programs::
+	@HARDENED=1 MARKS=cache tests/kernels/e2e.sh $(DEBIAN)
+
+# SEEDS=30: this many seeds of each generated test.
+### all tests of the flow cache, on those kernels and on their backports
+e2e-cache-kernels-all: tested
+	@tests/scripts/setup.sh kernels
+	@HARDENED=1 MARKS="cache cache-nightly" WEFT_SEED=$(SEED) WEFT_SEEDS=$(or $(SEEDS),1) \
+	  tests/kernels/e2e.sh $(or $(DEBIAN),12 12-backports 13 13-backports)
 
 # BEFORE=weft.deb: upgrades from this package, and not from that of the baseline.
 ### the Debian package, the archive and a rebooting gateway, on a fresh Debian in a virtual machine

@@ -1,11 +1,12 @@
 #!/bin/bash
-# e2e.sh [12] [13]: runs the tests that `tests.txt` names on the kernels of these Debian releases;
-# by default on both.
-#   QUICK=1    only the tests that are marked `quick`
+# e2e.sh [RELEASE...]: runs the tests that `tests.txt` names on the kernels of these Debian
+# releases; by default 12 and 13.
+#   MARKS=quick    only the tests with one of these marks; QUICK=1 means the same
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 cd "$here/../.."
 [ $# -gt 0 ] || set -- 12 13
+marks=${MARKS:-${QUICK:+quick}}
 # Debian's kernels have every protocol that a test may ask for.
 export WEFT_ALL_PROTOCOLS=1 RUST_LIB_BACKTRACE=0
 WEFT_BIN_DIR=$(tests/scripts/target.sh)/debug
@@ -13,7 +14,7 @@ export WEFT_BIN_DIR
 
 declare -A path_of filters_of
 while read -r program filter mark; do
-  [ -z "${QUICK:-}" ] || [ "$mark" = quick ] || continue
+  [ -z "$marks" ] || [[ -n $mark && " $marks " == *" $mark "* ]] || continue
   if [ -z "${path_of[$program]:-}" ]; then
     path_of[$program]=$("${CARGO:-cargo}" test --quiet --workspace --features weft-cni/faults \
       --config .cargo/optimised.toml --test "$program" --no-run \
@@ -33,7 +34,7 @@ for program in "${!filters_of[@]}"; do
 done
 weft=$WEFT_BIN_DIR/weft
 for name in ipvs wireguard neighbours; do
-  [ -n "${QUICK:-}" ] || script+="; kernels/$name.sh ${weft@Q} || code=1"
+  [ -n "$marks" ] || script+="; kernels/$name.sh ${weft@Q} || code=1"
 done
 code=0
 for release; do

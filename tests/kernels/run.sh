@@ -1,6 +1,6 @@
 #!/bin/bash
-# run.sh 12|13 COMMAND...: runs a command as root on the kernel of this Debian release, and exits
-# with its code.
+# run.sh RELEASE COMMAND...: runs a command as root on the kernel of a Debian release, such as 12 or
+# 13-backports, and exits with its code.
 #
 # The virtual machine needs no KVM. It sees the files of this machine, and keeps what it writes in
 # its own memory. Its /run starts empty. The command gets the current directory, PATH, and the
@@ -23,7 +23,7 @@ fail() {
   exit 125
 }
 
-[ $# -ge 2 ] || fail "usage: run.sh 12|13 COMMAND..."
+[ $# -ge 2 ] || fail "usage: run.sh RELEASE COMMAND..."
 [ "$(uname -m)" = x86_64 ] ||
   fail "the guest runs the binaries of this machine, which must be x86-64"
 case ${CLOCK:-instructions} in
