@@ -108,11 +108,10 @@ test-without-root: setup-demo test demos
 	@WEFT_RUN_ALL= tests/scripts/without-root.sh $(MAKE) --no-print-directory test
 
 NIGHTLY := test-timed e2e-internet e2e-chaos e2e-networks e2e-networks-kernel e2e-underlays \
-  e2e-edge \
   e2e-policies e2e-soak sim-worlds sim-membership fuzz fuzz-tenant bench-instructions bench-scale \
   check-features e2e-kernel e2e-package e2e-units e2e-upgrade e2e-podman e2e-names e2e-docker-13 \
   e2e-used-hosts e2e-admission e2e-kubernetes-all e2e-rollout e2e-conformance test-without-root \
-  e2e-cache-kernels-all
+  e2e-edge e2e-cache-kernels-all
 ## tier 3, hours: wall-clock limits, instruction counts, fuzzing, upgrades, other kernels, all
 ## Kubernetes modes
 test-nightly: export WEFT_DUMP ?= $(abspath $(TARGET))/dump

@@ -97,7 +97,7 @@ impl RoutingRule {
             is_ipv4: header.family == AddressFamily::Inet,
             is_inverted: header.flags.contains(RuleFlags::Invert),
             is_foreign: true,
-            ..RoutingRule::default()
+            ..Self::default()
         };
         if header.action == RuleAction::ToTable {
             rule.action = Action::Lookup;

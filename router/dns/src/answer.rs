@@ -93,7 +93,7 @@ fn authoritative(
     transport: Transport,
 ) -> Result<Vec<u8>, EncodeError> {
     // A container's name outside Weft's zones is no zone, and has no SOA or NS record.
-    let zone = Some(found.zone).filter(|_| question.is_in_zone());
+    let zone = question.is_in_zone().then_some(found.zone);
     let kind = question.kind;
     let mut records = records(found, zone == Some(question.name.as_str()))?;
     records.retain(|record| kind == Rtype::ANY || kind == record.rtype());

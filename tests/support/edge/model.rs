@@ -309,7 +309,7 @@ impl Model {
         for &version in self.world.versions() {
             for service in Service::NAMED {
                 flows.extend(self.inbound(service, version));
-                flows.extend(self.from_within(service, version));
+                flows.extend(self.inner_flows(service, version));
             }
             for container in &self.containers {
                 flows.extend(self.outbound(container, version));
@@ -393,7 +393,7 @@ impl Model {
     }
 
     /// Returns the flows of the backend and of its host to the backend's own public ports.
-    fn from_within(&self, service: Service, version: Version) -> Vec<Flow> {
+    fn inner_flows(&self, service: Service, version: Version) -> Vec<Flow> {
         let is_unrestricted = self.banned.is_none() && !self.has_fence && !self.is_rejecting;
         let Some(backend) = self.backend(service).filter(|_| is_unrestricted) else {
             return Vec::new();

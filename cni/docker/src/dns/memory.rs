@@ -22,10 +22,13 @@ pub(crate) struct Asked<'a> {
     pub(crate) at: Instant,
 }
 
-/// The router's last verdicts for one container, and when it was asked. `None` stands for a name
-/// that Weft has, but that this container does not see.
+/// The router's response, and when it was asked. `None` stands for a name that Weft has, but that
+/// this container does not see.
+type Remembered = (Option<Vec<u8>>, Instant);
+
+/// The router's last verdicts for one container, by the question and whether it came by TCP.
 #[derive(Debug, Default)]
-pub(crate) struct Memory(BTreeMap<(Question, bool), (Option<Vec<u8>>, Instant)>);
+pub(crate) struct Memory(BTreeMap<(Question, bool), Remembered>);
 
 impl Asked<'_> {
     fn key(&self) -> (Question, bool) {

@@ -196,7 +196,7 @@ impl World {
                 kernel.apply(routing.plan_members(members, &kernel.0));
             }
             (Some(kernel), Scope::All, _) => {
-                self.stub = Some(desired.resolver.clone()).filter(|_| !endpoints.is_empty());
+                self.stub = (!endpoints.is_empty()).then(|| desired.resolver.clone());
                 for (network, id) in &self.joined {
                     let mut further = endpoints.iter().filter(|own| own.id() == id);
                     if further.any(|own| own.placement == Placement::Plugin) {

@@ -152,7 +152,7 @@ pub(crate) struct Publish {
     /// Backend container name and first port, such as web:8443, or web.shop:8443 in a namespace
     #[arg(value_name = "NAME:PORT")]
     pub to: Option<NamedPort>,
-    /// Use only the backends on the VIP's owner, which see the client's address
+    /// Use only the backends on the VIP's owner
     #[arg(long, requires = "to", conflicts_with = "remove")]
     pub local: bool,
     /// Remove the published service

@@ -5,7 +5,6 @@ use weft_schema::Kind;
 
 use super::*;
 use crate::peers::entries::{HostProblems, Software};
-use crate::policy::entries::AppliedPolicy;
 
 /// A value without any field that this version knows.
 struct Later<const KIND: u16>;
