@@ -8,10 +8,11 @@ mod bypass;
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{PoisonError, RwLock};
+use std::sync::PoisonError;
 
 use crate::decode::{self, address};
 use crate::hook::Hook;
+use crate::io::DELETING;
 use crate::io::socket::Socket;
 use crate::ip_version::IpVersion;
 use crate::uapi::{NFPROTO_UNSPEC, NFT_MSG_GETCHAIN, NFTA_CHAIN_TABLE};
@@ -40,9 +41,6 @@ const CTA_PROTO_NUM: u16 = 1;
 /// port.
 const SOURCE: [u16; 3] = [1, 3, 2];
 const DESTINATION: [u16; 3] = [2, 4, 3];
-
-/// Each deletion of entries shares this lock, and the replacement of an entry takes it alone.
-static DELETING: RwLock<()> = RwLock::new(());
 
 /// A conntrack entry. The ports are 0 for protocols without ports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -731,8 +731,8 @@ pub enum Element {
     Other(Vec<u8>),
 }
 
-/// One end of an interval. Where two intervals touch, the end of the first sorts before the start of
-/// the second.
+/// One end of an interval. Where two intervals touch, the end of the first sorts before the start
+/// of the second.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Bound {
     /// The first value after the interval.

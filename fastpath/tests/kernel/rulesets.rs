@@ -201,8 +201,8 @@ impl Host {
         host
     }
 
-    /// `web` is the backend of two other hosts and of a shifted range of this one, and has an egress
-    /// host in another site. The host cannot forward IPv6.
+    /// `web` is the backend of two other hosts and of a shifted range of this one, and has an
+    /// egress host in another site. The host cannot forward IPv6.
     fn backend() -> Self {
         let mut host = Self::plain();
         host.has_br_netfilter = true;

@@ -1,8 +1,8 @@
 //! The full computation, against which tests check the incremental one.
 //!
-//! It runs in an engine of its own, which reads the cluster entries and the records afresh. From the
-//! engine that it checks, it takes only what other features have set, and the history that a router
-//! would save.
+//! It runs in an engine of its own, which reads the cluster entries and the records afresh. From
+//! the engine that it checks, it takes only what other features have set, and the history that a
+//! router would save.
 
 use weft_fastpath::BridgeName;
 use weft_policy::{Objects, Pod};

@@ -2,8 +2,9 @@
 //!
 //! A *candidate* is a host in a VIP's subnet. An external client that it forwards to another host
 //! keeps its address (`clients.rs`), but a container gets the candidate's *SNAT address*, so that
-//! host cannot apply policies to it. Instead the candidate evaluates the policies, and the backend's
-//! host *exempts* the connections from that address. The candidate's bridge address is not exempt.
+//! host cannot apply policies to it. Instead the candidate evaluates the policies, and the
+//! backend's host *exempts* the connections from that address. The candidate's bridge address is
+//! not exempt.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};

@@ -14,8 +14,9 @@ use std::net::{IpAddr, SocketAddr};
 
 use super::{
     CTA_ID, CTA_PROTO_NUM, CTA_TUPLE_IP, CTA_TUPLE_ORIG, CTA_TUPLE_PROTO, CTA_TUPLE_REPLY,
-    Conntrack, DELETING, DESTINATION, Flow, IPCTNL_MSG_CT_DELETE, IPCTNL_MSG_CT_GET, SOURCE, end,
+    Conntrack, DESTINATION, Flow, IPCTNL_MSG_CT_DELETE, IPCTNL_MSG_CT_GET, SOURCE, end,
 };
+use crate::io::DELETING;
 use crate::protocol::TCP;
 use crate::wire::{Attributes, attribute, number};
 
