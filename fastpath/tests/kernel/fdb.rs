@@ -60,6 +60,7 @@ fn one_host_alone_changes_the_datapath_and_no_ping_is_lost_or_doubled() {
     let mut from = Tap::open(&mesh.hosts[0], "weft-io", SHORT);
     let to = Tap::open(&mesh.hosts[1], "weft-io", SHORT);
     let stop = AtomicBool::new(false);
+    let stop_pinging = AtomicBool::new(false);
     // Wait for the containers' second gratuitous ARP, which is flooded and must not be duplicated
     // by this wire.
     mesh.hosts[0].block_on(|| async { sleep(Duration::from_millis(1300)).await });
@@ -77,7 +78,7 @@ fn one_host_alone_changes_the_datapath_and_no_ping_is_lost_or_doubled() {
             carried
         });
         scope.spawn(|| echo(&sockets[1], stop));
-        let pinging = scope.spawn(|| ping(&sockets[0], stop));
+        let pinging = scope.spawn(|| ping(&sockets[0], &stop_pinging));
         mesh.hosts[0].block_on(|| async {
             let fastpath = fastpath();
             let (vxlan, sleeve) = (Some(Uplink::Fastpath), Some(Uplink::Sleeve));
@@ -96,8 +97,11 @@ fn one_host_alone_changes_the_datapath_and_no_ping_is_lost_or_doubled() {
                 Plan::default()
             );
         });
+        // The wire and the echo must outlast the last ping.
+        stop_pinging.store(true, Ordering::Relaxed);
+        let answers = pinging.join().unwrap();
         stop.store(true, Ordering::Relaxed);
-        (pinging.join().unwrap(), carrying.join().unwrap())
+        (answers, carrying.join().unwrap())
     });
     let lost = answers.iter().filter(|count| **count == 0).count();
     let doubled = answers.iter().filter(|count| **count > 1).count();
