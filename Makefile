@@ -183,6 +183,16 @@ quick-on-hosts:
 slow-on-hosts:
 	$(RUN_TESTS) $(addprefix --test=,$(SLOW_ON_HOSTS)) -- --quiet --test-threads=$(THREADS)
 
+# CI runs the second tier in these parts. SUITE=cni: which suite.
+slow-suite:
+	$(RUN_TESTS) --test=$(SUITE) -- --quiet --test-threads=$(THREADS) $(ONLY)
+
+# SHARD=3/8: every eighth test of e2e from the third, without those that need the CPUs alone.
+slow-shard:
+	$(RUN_TESTS) --test=e2e -- --quiet --test-threads=$(THREADS) \
+	  $$($(RUN_TESTS) --quiet --test=e2e -- --list --skip=alone:: | sed -n 's/: test$$//p' | \
+	    split --number=r/$(SHARD))
+
 # One thread, so that the simulations do not starve the real hosts.
 slow-others:
 	RAYON_NUM_THREADS=1 $(RUN_TESTS) $(addprefix --test=,$(SLOW_OTHERS)) -- \

@@ -16,7 +16,7 @@ concurrency:
 jobs:
   ci:
     runs-on: ubuntu-24.04
-    timeout-minutes: 75
+    timeout-minutes: 180
     container:
       image: rust:1.100.1-bookworm
       # The tests make namespaces, and containerd cannot keep its layers on an overlay.
@@ -27,7 +27,7 @@ jobs:
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
       - run: git config --global --add safe.directory '*'
-      - run: .ci/run
+      - run: CI_MINUTES=180 .ci/run
       - uses: actions/upload-artifact@v7
         if: failure()
         with:
