@@ -16,8 +16,8 @@ const MESH: u16 = 6783;
 /// The time limit for a launch to succeed or fail.
 const PROMPT: Duration = Duration::from_secs(10);
 /// The router's file descriptor limit, and the attackers' connections. These come from six
-/// addresses, to defeat the per-address limit.
-const DESCRIPTORS: usize = 96;
+/// addresses, to defeat the per-address limit. At rest, the router holds about 90 descriptors.
+const DESCRIPTORS: usize = 120;
 const STRANGERS: usize = 6;
 const EACH: usize = 40;
 
