@@ -12,11 +12,11 @@
 //! let code: std::process::ExitCode = weft_cli::main().into();
 //! ```
 
+mod apply;
 #[allow(
     rustdoc::broken_intra_doc_links,
     reason = "the help shows optional parts in brackets"
 )]
-mod apply;
 mod args;
 mod attach;
 mod capture;
