@@ -86,7 +86,7 @@ struct Effect {
     uncertain: bool,
     /// The rule sets a mark.
     marks: bool,
-    /// One of its matches fails for certain.
+    /// Whether one of the rule's matches is certain to fail.
     is_mismatch: bool,
     /// The verdict map in which the rule looks up a key that is unknown.
     unknown_map: Option<String>,

@@ -39,7 +39,7 @@ pub(crate) struct Check<'a> {
     pub(super) names: &'a NameIndex,
     pub(super) network: &'a Network,
     vips: &'a mut VipController,
-    /// When the call has arrived.
+    /// When the API call that submits the entries arrived.
     since: Instant,
     now: Instant,
     /// The ports that the change publishes, or with `None` removes.

@@ -137,7 +137,7 @@ fn a_hit_has_the_bytes_of_the_path_and_any_other_header_misses() -> Result<()> {
             programs.get(program).attach(interface, way)?;
         }
 
-        // Each has the number of bytes that select its entry. A frame's way out depends on few.
+        // Each has the number of bytes that select its entry. Few affect the egress path.
         let mut cases = vec![
             (Program::PortIn, port, request, sent.clone(), 42),
             (Program::PortIn, vxlan, reply.clone(), delivered, 42),
